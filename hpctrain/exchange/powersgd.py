@@ -39,7 +39,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import torch
 from torch import Tensor
 
 from hpctrain.compress.lowrank import LowRank, factor_columns
@@ -49,6 +48,7 @@ from hpctrain.exchange.parts import (
     Parts,
 )
 from hpctrain.exchange.table import PowerSgd
+from hpctrain.models import norms
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
@@ -84,7 +84,7 @@ class PowerSgdExchange(CompressedExchange):
         """Collective. Sum what the step sends; residuals and Q stay as they are until `apply`."""
         self._flat.adopt_gradients()
         grads_P, factors = self._flat.grads_P, self._factors
-        squares = torch.dot(factors.residual_N, factors.residual_N)
+        squares = norms.dot(factors.residual_N, factors.residual_N)
         factors.begin()
         if self._whole:
             self._sum(0, grads_P)

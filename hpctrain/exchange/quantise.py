@@ -44,6 +44,7 @@ from hpctrain.exchange.parts import (
     Parts,
 )
 from hpctrain.exchange.table import Quantise
+from hpctrain.models import norms
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Counter, State
 from hpctrain.transport.communicator import Communicator, Handle
@@ -90,7 +91,7 @@ class QuantiseExchange(CompressedExchange):
             self._acc += self._residual
         finite = all_finite(self._acc)
         self._first[0] = float(not finite)
-        self._first[1] = torch.dot(self._residual, self._residual)
+        self._first[1] = norms.dot(self._residual, self._residual)
         if finite and self._comm.size > 1:
             random = np.random.default_rng((self._comm.rank, self._steps))
             self._quantiser.write(self._acc.numpy(), self._message, random)

@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from torch.utils import dlpack
 
 from hpctrain.errors import ConfigError
+from hpctrain.models import norms
 from hpctrain.models.layout import ChannelsLast
 from hpctrain.models.spread import is_spread, local_part, part_of
 from hpctrain.state import Counter, Placed, State, plain_name
@@ -184,7 +185,7 @@ class FlatModel:
 
     def grad_norm(self) -> float:
         """Euclidean norm of `grads_P`. Local."""
-        return float(torch.linalg.vector_norm(self.grads_P))
+        return float(norms.norm(self.grads_P))
 
     def owns_gradient(self, parameter: nn.Parameter) -> bool:
         """Whether `parameter.grad` lies in `grads_P`. Local.

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from hpctrain.models import norms
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.sketches import Sketch
 
@@ -125,13 +126,8 @@ class GradientMeter:
 
 
 def _square(vector: Tensor) -> Tensor:
-    """Squared length, float64; accumulated in the vector's own format."""
-    parts = vector.detach().split(_MOST_OF_DOT)
-    return torch.stack([torch.dot(part, part).double() for part in parts]).sum()
-
-
-_MOST_OF_DOT = 2**30
-"""torch.dot on a GPU takes fewer than 2^31 entries."""
+    """() float64: the squared length."""
+    return norms.dot(vector, vector)
 
 
 def _total(parts: Sequence[Tensor], none: Tensor) -> Tensor:

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.models import norms
 from hpctrain.state import Pieces, Span
 from hpctrain.transport.communicator import Communicator
 
@@ -52,10 +53,10 @@ class ParameterShard:
 
     def norm(self, vector_P: Tensor) -> float:
         """Collective. The Euclidean norm of a vector of which each rank holds its shard."""
-        parts = [torch.linalg.vector_norm(vector_P[where]) for where in self.slices]
+        parts = [norms.norm(vector_P[where]) for where in self.slices]
         squares = np.zeros(1)
         if parts:
-            squares[0] = float(torch.stack(parts).double().square().sum())
+            squares[0] = float(torch.stack(parts).square().sum())
         if self._comm is not None:
             self._comm.allreduce(squares)
         return math.sqrt(squares[0])

@@ -40,6 +40,7 @@ from torch import Tensor
 from hpctrain.compress.few_bits import FourBits
 from hpctrain.compress.sums import allreduce
 from hpctrain.errors import ConfigError, NonFinite
+from hpctrain.models import norms
 from hpctrain.state import Counter, Placed, State
 from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo
 from hpctrain.sync.table import Average
@@ -85,10 +86,10 @@ class AverageRule(PeriodicRule):
         n_params, members = self._context.payload.n_params, self.members
         mean_N = self._mean(vector_N)
         own_P, mean_P = vector_N[:n_params], mean_N[:n_params]
-        said = [float(torch.dist(own_P, mean_P) ** 2)]
+        said = [float(norms.distance(own_P, mean_P) ** 2)]
         if self._start_P is not None:
             lr = float(self._round[0] / self._round[1])
-            said += [float(torch.dist(own_P, self._start_P) ** 2), lr]
+            said += [float(norms.distance(own_P, self._start_P) ** 2), lr]
             self._round.zero_()
         said_MK = members.gather(said)
         squares = said_MK.mean(0).tolist()
@@ -96,7 +97,7 @@ class AverageRule(PeriodicRule):
         if not math.isfinite(squares[0]):
             raise NonFinite("the parameters of a replica are inf or NaN")
         if self._start_P is not None:
-            moved = float(torch.dist(mean_P, self._start_P) ** 2)
+            moved = float(norms.distance(mean_P, self._start_P) ** 2)
             tally["replica_diversity"] = squares[1] / moved if moved else 1.0
             # One for all, who do the same with it: it may follow the samples of each replica.
             lr = float(said_MK[:, 2].max())
@@ -114,7 +115,9 @@ class AverageRule(PeriodicRule):
 
     def _mean(self, vector_N: Tensor) -> Tensor:
         """Collective over the members. (N,) the weighted mean of what travels."""
-        mean_N, weight, code = vector_N.clone(), self._weigh(), self._few_bits
+        # NumPy asks for huge pages: of 124 million entries its copy takes a quarter of the time.
+        mean_N = torch.from_numpy(vector_N.numpy().copy())
+        weight, code = self._weigh(), self._few_bits
         if code is None or self._start_P is None or self.members.size == 1:
             if weight != 1.0:
                 mean_N *= weight
@@ -122,7 +125,8 @@ class AverageRule(PeriodicRule):
             return mean_N
         moved_P, others = mean_N.split([len(self._start_P), len(mean_N) - len(self._start_P)])
         moved_P -= self._start_P
-        mean_N *= weight
+        if weight != 1.0:
+            mean_N *= weight
 
         def in_few_bits(comm: Communicator, part_K: np.ndarray) -> None:
             allreduce(comm, code, torch.from_numpy(part_K))

@@ -18,10 +18,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-import torch
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
+from hpctrain.models import norms
 from hpctrain.state import Placed, State
 from hpctrain.sync.centre import CentredRule
 from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo
@@ -49,7 +49,7 @@ class ElasticRule(PeriodicRule):
             return
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
-        apart = float(torch.dist(vector_N, self.centre_N) ** 2)
+        apart = float(norms.distance(vector_N, self.centre_N) ** 2)
         distance = math.sqrt(self.members.gather([apart]).mean())
         if not math.isfinite(distance):
             raise NonFinite("the parameters of a replica are inf or NaN")

@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
+from hpctrain.models import norms
 from hpctrain.state import Placed, State
 from hpctrain.sync.minnorm import min_norm_weights
 from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo
@@ -54,8 +55,8 @@ class FedAwareRule(PeriodicRule):
             return
         delta_P = self._start_P - vector_N[:n_params]
         self._moved_P.lerp_(delta_P, self._config.alpha)
-        norm = float(torch.linalg.vector_norm(self._moved_P))
-        lengths_M = members.gather([float(torch.linalg.vector_norm(delta_P)), norm])
+        norm = float(norms.norm(self._moved_P))
+        lengths_M = members.gather([float(norms.norm(delta_P)), norm])
         if not np.isfinite(lengths_M).all():
             raise NonFinite("the parameters of a replica are inf or NaN")
         unit_P = self._moved_P / norm if norm else self._moved_P.clone()
@@ -71,7 +72,7 @@ class FedAwareRule(PeriodicRule):
         square = float(weights_M @ gram_MM @ weights_M)
         if self._config.form == "projection":
             members.mean(delta_P.numpy())
-            scale = float(delta_P @ unit_P) / square if square else 0.0
+            scale = float(norms.dot(delta_P, unit_P)) / square if square else 0.0
         else:
             scale = lengths_M[:, 0].mean() if self._config.length == "mean" else 1.0
         if vector_N.numel() > n_params:

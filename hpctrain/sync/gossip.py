@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
+from hpctrain.models import norms
 from hpctrain.state import State
 from hpctrain.sync.mixing import mixing_matrix
 from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo
@@ -76,7 +77,7 @@ class GossipRule(PeriodicRule):
         """Collective. The consensus distance, sqrt(mean of |x_i - mean|^2)."""
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
-        apart = float(torch.dist(vector_N, mean_N) ** 2)
+        apart = float(norms.distance(vector_N, mean_N) ** 2)
         distance = math.sqrt(self.members.gather([apart]).mean())
         if not math.isfinite(distance):
             raise NonFinite("the parameters of a replica are inf or NaN")
