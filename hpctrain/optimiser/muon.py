@@ -104,9 +104,8 @@ class MuonOptimiser(Optimiser):
             memory.lerp_(grad, 1 - self._momentum)
             if owner == rank:
                 update = grad.lerp(memory, self._momentum) if self._nesterov else memory
-                weight.mul_(1 - lr * self._weight_decay)
                 size = lr * (0.2 * math.sqrt(max(weight.shape)))
-                weight.add_(orthogonal(update), alpha=-size)
+                add_orthogonal(weight, update, beta=1 - lr * self._weight_decay, alpha=-size)
         if self._node:
             self._gather(self._node)
 
@@ -133,27 +132,32 @@ _LARGEST = 1.02
 """Room for what rounding in bfloat16 adds to a singular value; the steps diverge far above 1."""
 
 
-def orthogonal(matrix: Tensor) -> Tensor:
-    """(m, n) -> (m, n): the same singular vectors, and singular values of 0.3 to 1.7. Local.
+def add_orthogonal(weight: Tensor, matrix: Tensor, *, beta: float, alpha: float) -> None:
+    """In place: weight <- beta * weight + alpha * orthogonal(matrix), both (m, n). Local.
 
-    Those of less than 0.003 of the largest stay smaller.
+    That has the matrix's singular vectors, and singular values of 0.3 to 1.7. Those of less than
+    0.003 of the largest stay smaller.
     """
-    x = matrix.bfloat16() if matrix.is_cuda else matrix
-    x = x.T if len(x) > x.shape[1] else x
-    x, gram = _scaled(x)
-    x = _by_steps(x, gram) if x.is_cuda else _factor(gram) @ x
-    return x.T if len(matrix) > matrix.shape[1] else x
+    if len(matrix) > matrix.shape[1]:
+        weight, matrix = weight.T, matrix.T
+    if matrix.is_cuda:
+        weight.mul_(beta).add_(_by_steps(matrix.bfloat16()), alpha=alpha)
+    else:  # the one long product also scales, decays and adds
+        gram, length = _scaled_gram(matrix)
+        weight.addmm_(_factor(gram), matrix, beta=beta, alpha=alpha / float(length))
 
 
-def _scaled(x: Tensor) -> tuple[Tensor, Tensor]:
-    """(m, n) -> (m, n), (m, m): x with singular values of at most 1, and its x xᵀ. Local."""
+def _scaled_gram(x: Tensor) -> tuple[Tensor, Tensor]:
+    """(m, n) -> (m, m), (): y yᵀ of y = x / length, whose singular values are at most 1. Local."""
     gram = x @ x.T
     size = _LARGEST * gram.norm().clamp(min=1e-14)  # the square of the largest value, or more
-    return x / size.sqrt(), gram / size
+    return gram.div_(size), size.sqrt()
 
 
-def _by_steps(x: Tensor, gram: Tensor) -> Tensor:
-    """(m, n), (m, m) -> (m, n): all steps, each on what the last one found. Local."""
+def _by_steps(x: Tensor) -> Tensor:
+    """(m, n) -> (m, n): all steps, each on what the last one found. Local."""
+    gram, length = _scaled_gram(x)
+    x = x / length
     for number, (a, b, c) in enumerate(_STEPS):
         gram = x @ x.T if number else gram
         x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)

@@ -13,7 +13,7 @@ from hpctrain.config.read import from_mapping
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
-from hpctrain.optimiser.muon import MuonOptimiser, _by_steps, _scaled, orthogonal
+from hpctrain.optimiser.muon import MuonOptimiser, _by_steps, add_orthogonal
 from hpctrain.start import run_on
 from hpctrain.trainer.build import Options, World
 from hpctrain.transport.threads import RankError, run_threads
@@ -140,6 +140,12 @@ def test_muon_for_the_matrices_and_adamw_for_the_rest_are_torchs_own(table, most
         torch.testing.assert_close(mine, theirs, rtol=0, atol=most)
 
 
+def orthogonal(matrix):
+    found = torch.zeros_like(matrix)
+    add_orthogonal(found, matrix, beta=1.0, alpha=1.0)
+    return found
+
+
 @pytest.fixture
 def torchs_muon(monkeypatch):
     """With the matrices of this one: it makes five other steps, in bfloat16."""
@@ -169,7 +175,7 @@ def test_steps_in_bfloat16_find_the_same(smallest):
     values = torch.full((64,), smallest)
     values[0] = 1.0
     matrix = left @ torch.diag(values) @ right.T
-    found = torch.linalg.svdvals(_by_steps(*_scaled(matrix.bfloat16())).float())
+    found = torch.linalg.svdvals(_by_steps(matrix.bfloat16()).float())
     expected = torch.linalg.svdvals(orthogonal(matrix))
     assert found.max() < 1.8
     assert found.median() == pytest.approx(expected.median().item(), rel=0.1)
