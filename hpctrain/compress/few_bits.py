@@ -17,6 +17,8 @@ bits.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -59,22 +61,14 @@ class FourBits:
     def write(self, x_N: Tensor, message: np.ndarray) -> None:
         """Fill the message of a float32 vector, in which stays what the message does not say."""
         scales, codes = self._parts(message)
-        whole = len(x_N) // CHUNK
-        self._write(x_N[: whole * CHUNK].numpy(), scales[:whole], codes)
-        if whole < len(scales):
-            last = _padded(x_N[whole * CHUNK :])
-            self._write(last.numpy(), scales[whole:], codes[whole:])
-            x_N[whole * CHUNK :] = last[: len(x_N) - whole * CHUNK]
+        for chunks, here in _in_chunks(x_N):
+            self._write(chunks, scales[here], codes[here])
 
     def add(self, message: np.ndarray, out_N: Tensor, *, to_zero: bool = False) -> None:
         """Add the entries of a message to a float32 vector, or put them into its place."""
         scales, codes = self._parts(message)
-        whole = len(out_N) // CHUNK
-        self._add(out_N[: whole * CHUNK].numpy(), scales[:whole], codes, to_zero)
-        if whole < len(scales):
-            last = _padded(out_N[whole * CHUNK :])
-            self._add(last.numpy(), scales[whole:], codes[whole:], to_zero)
-            out_N[whole * CHUNK :] = last[: len(out_N) - whole * CHUNK]
+        for chunks, here in _in_chunks(out_N):
+            self._add(chunks, scales[here], codes[here], to_zero)
 
     def _parts(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Scales (C,) and codes (C, bytes), aliasing the message."""
@@ -104,10 +98,19 @@ class Bfloat16:
         return torch.from_numpy(message.view(np.int16)).view(torch.bfloat16)
 
 
-def _padded(end_N: Tensor) -> Tensor:
-    chunk = torch.zeros(CHUNK, device="cpu")
-    chunk[: len(end_N)] = end_N
-    return chunk
+def _in_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
+    """A vector as whole chunks to change, and their numbers; its end is padded, and copied back.
+
+    By NumPy: each call of torch's would hand the interpreter to the thread of backward.
+    """
+    values_N = vector_N.numpy()
+    whole, left = divmod(len(values_N), CHUNK)
+    yield values_N[: whole * CHUNK], slice(whole)
+    if left:
+        last = np.zeros(CHUNK, np.float32)
+        last[:left] = values_N[-left:]
+        yield last, slice(whole, None)
+        values_N[-left:] = last[:left]
 
 
 def write(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -> None:

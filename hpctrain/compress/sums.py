@@ -73,7 +73,8 @@ def tell(
 
 def cut(vector_N: Tensor, count: int) -> list[Tensor]:
     """The slices of a vector, by owner. Local."""
-    return [vector_N[slice(*shard_bounds(len(vector_N), owner, count))] for owner in range(count)]
+    bounds = (shard_bounds(len(vector_N), owner, count) for owner in range(count))
+    return list(vector_N.split_with_sizes([stop - start for start, stop in bounds]))
 
 
 class HandleGroup:
@@ -84,7 +85,8 @@ class HandleGroup:
 
     def test(self) -> bool:
         """True once all are complete."""
-        self._left = [handle for handle in self._left if not handle.test()]
+        while self._left and self._left[-1].test():  # asking one moves all on
+            self._left.pop()
         return not self._left
 
     def wait(self) -> None:
