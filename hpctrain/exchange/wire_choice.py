@@ -24,9 +24,9 @@ from hpctrain.transport.communicator import Communicator
 _SETTLING_STEPS = 5
 _ROUNDS = 5
 _CLEAR = 2.0
-_SLOWER = 1.05
-"""With 4 bits a small `gpt` needed as many steps, known to within 3 %; one four times as large 5 %
-more, with one seed."""
+_SLOWER = 1.02
+"""More bits are worth so much time: with 4 a small `gpt` needed as many steps, known to within 3 %,
+and one four times as large 5 % more, with one seed."""
 _SHARE = 0.01
 _LEAST_STEPS = 200
 """Between two trials."""
