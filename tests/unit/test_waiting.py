@@ -114,8 +114,8 @@ def test_a_start_whose_data_come_slowly_says_so(hurried, caplog):
         time.sleep(0.2)
         return SimpleNamespace(train=[1], test=[], spec=SimpleNamespace(task="own"))
 
-    data = SimpleNamespace(load=load, described=lambda: 'kind = "idx"')
-    run = SimpleNamespace(data=data, seed=0)
+    data = SimpleNamespace(load=load, described=lambda: 'kind = "idx"', in_pairs=lambda: data)
+    run = SimpleNamespace(data=data, model=None, seed=0)
     run_threads(1, lambda comm: load_data(run, comm))
     assert caplog.messages == ['still reading the data: kind = "idx"']
 
