@@ -118,6 +118,7 @@ class Progress:
         elif self._line and now - self._shown_s >= self._every_s:
             self._shown_s = now
             self.say([step_text(step, self._total_steps, self._line, eta_s, self._ranks)])
+            self._line = {"kind": "step"}  # said again, its numbers would pass for a later step's
 
     def summary(self, summary: Summary) -> None:
         """The closing summary; shown with `progress = "none"` too. Local."""

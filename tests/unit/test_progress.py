@@ -214,6 +214,17 @@ def test_plain_lines_come_every_few_seconds():
     assert lines[1].endswith("exchange 12% eta 00:00:45")
 
 
+def test_plain_lines_do_not_repeat_the_numbers_of_an_earlier_step():
+    stream = Stream()
+    shows = Progress(Console(file=stream, width=200), "plain", plain_every_s=0.0, total_steps=10)
+    shows.show(LINE)
+    shows.tick(1, 0.1)
+    shows.tick(7, 0.7)
+    first, second = stream.text.splitlines()
+    assert "loss 0.123" in first
+    assert second.startswith("step 7/10 eta ")
+
+
 def test_replicas_have_a_row_of_their_own():
     spread = {
         "replica_accuracy_min": 0.7,
