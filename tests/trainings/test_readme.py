@@ -14,9 +14,10 @@ from hpctrain.runs.checkpoint.manifest import latest
 from hpctrain.runs.export import export_model
 
 ROOT = Path(__file__).resolve().parents[2]
+SCRIPT = ROOT / "docs" / "examples" / "ddp.py"
 
 
-def with_the_lines_of_the_readme(script: str) -> str:
+def without_the_lines_of_the_readme(script: str) -> str:
     (diff,) = re.findall(r"^```diff\n(.*?)^```", (ROOT / "README.md").read_text(), re.S | re.M)
     assert len(re.findall(r"^\+", diff, re.M)) == 4
     for hunk in re.split(r"^@@.*\n", diff, flags=re.M):
@@ -24,16 +25,20 @@ def with_the_lines_of_the_readme(script: str) -> str:
         before, after = (
             "".join(f"{line[1:]}\n" for line in lines if line[0] != other) for other in "+-"
         )
-        assert script.count(before) == 1
-        script = script.replace(before, after)
+        assert script.count(after) == 1
+        script = script.replace(after, before)
     return script
 
 
+def test_without_its_lines_nothing_of_hpctrain_is_left():
+    _, _, code = without_the_lines_of_the_readme(SCRIPT.read_text()).split('"""')
+    assert not re.search("hpctrain|track", code)
+    assert "in range(10):" in code
+
+
 def test_its_script_trains_and_leaves_a_model_for_plain_pytorch(run_ranks, tmp_path):
-    script = (ROOT / "docs" / "examples" / "ddp.py").read_text()
-    (tmp_path / "train.py").write_text(with_the_lines_of_the_readme(script))
     out = tmp_path / "run"
-    ended = run_ranks(2, "-m", "hpctrain", "run", "--ddp", "--out", out, tmp_path / "train.py")
+    ended = run_ranks(2, "-m", "hpctrain", "run", "--ddp", "--out", out, SCRIPT)
     assert ended.returncode == 0, ended.stderr
     assert json.loads((out / "status.json").read_text())["epoch"] == 10
 
