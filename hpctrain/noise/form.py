@@ -54,7 +54,7 @@ def choose_form(
         raise ConfigError(
             "gradient noise compares the gradients that all ranks take at the same step, and with "
             "asynchronous [[sync]] rules ranks go at their own pace: set batch.measure = "
-            '"off" with batch.kind = "fixed" or "adabatch" and another lr.kind than "adascale", or '
+            '"off" with batch.kind = "fixed" and another lr.kind than "adascale", or '
             "let the rules meet (asynchronous = false)"
         )
     return "sketch"
