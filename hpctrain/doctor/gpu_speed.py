@@ -17,6 +17,7 @@ from statistics import median
 from hpctrain.doctor.facts import Facts
 from hpctrain.doctor.finding import Finding, name_ranks, some
 from hpctrain.errors import BackendError
+from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
 
 SLOW = 0.8
@@ -38,6 +39,8 @@ class GpuSpeed:
     """Forward, backward and AdamW of one transformer layer in bfloat16."""
     sums: dict[str, float]
     """Scope -> bus bandwidth in GB/s."""
+    network: str = ""
+    """Between nodes, as `nccl_network.taken`."""
 
 
 def measure(comm: Communicator) -> list[GpuSpeed]:
@@ -125,7 +128,8 @@ def measure_on(
     finally:
         dist.destroy_process_group()
         del store
-    mine = GpuSpeed(comm.rank, topology.hosts[comm.rank], model, tflops, step_ms, sums)
+    host = topology.hosts[comm.rank]
+    mine = GpuSpeed(comm.rank, host, model, tflops, step_ms, sums, nccl_network.taken())
     return [GpuSpeed(**said) for said in comm.allgather_json(vars(mine))]
 
 
@@ -157,15 +161,25 @@ def check(found: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding
     else:
         text = f"{models}, bfloat16: matrix products at {middle}, or near it"
         yield Finding("gpu_speed", "ok", text, values=values)
-    told = []
+    yield from _check_sums(found, ranks)
+
+
+def _check_sums(found: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
+    """The slowest sum of each scope, and whether those between nodes go over TCP."""
+    network, told = found[0].network, []
     for scope, title in _TITLES.items():
         here = [one for one in found if scope in one.sums]
         if here:
             least = min(here, key=lambda one: one.sums[scope])
-            told.append(f"{title} {least.sums[scope]:.3g} GB/s (slowest: {least.host})")
+            over = f" over {network}" if network and scope == "cross" else ""
+            told.append(f"{title}{over} {least.sums[scope]:.3g} GB/s (slowest: {least.host})")
     if told:
         asked = {n: v for n, v in ranks[0].settings.items() if n.startswith(("NCCL_", "RCCL_"))}
         variables = some([f"{name}={value}" for name, value in asked.items()], 6)
         text = f"{'; '.join(told)}; {variables or 'no NCCL variable is set'}"
         slowest = {s: min(o.sums[s] for o in found if s in o.sums) for s in found[0].sums}
-        yield Finding("gpu_sums", "ok", text, values={"gb_per_s": slowest, "settings": asked})
+        values = {"gb_per_s": slowest, "network": network, "settings": asked}
+        if network == nccl_network.TCP:
+            yield Finding("gpu_sums", "note", text, nccl_network.REMEDY, values)
+        else:
+            yield Finding("gpu_sums", "ok", text, values=values)

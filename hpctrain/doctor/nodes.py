@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from hpctrain.doctor.facts import Facts, Space
 from hpctrain.doctor.finding import Finding, fold, name_ranks, some
 from hpctrain.doctor.mounts import IN_MEMORY, SHARED
-from hpctrain.transport.gpus import INTEL, ON_PROCESSORS, share_out
+from hpctrain.transport.gpus import INTEL, ON_PROCESSORS, are_intel, share_out
 from hpctrain.transport.topology import Topology
 from hpctrain.transport.worker_sockets import MOST_LETTERS
 from hpctrain.units import memory_text
@@ -118,12 +118,18 @@ def _crowded(members: Sequence[Facts]) -> Finding | None:
     return Finding("cores", "warning", text, _FREE_CORES, values)
 
 
+def _of_intel(rank: Facts) -> bool:
+    """Whether its GPUs are Intel's: by their files, or without any by its torch."""
+    if rank.gpus and rank.gpus.devices:
+        return are_intel(rank.gpus.devices)
+    return bool(rank.probe and rank.probe.torch and rank.probe.torch.get("xpu"))
+
+
 def gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     """Whether every rank has a GPU of its own."""
-    having = [rank for rank in ranks if rank.gpus and rank.gpus.devices]
+    having = [rank for rank in ranks if rank.gpus and rank.gpus.devices and not _of_intel(rank)]
     if not having:
-        torch_of = {r.host: r.probe.torch for r in ranks if r.probe and r.probe.torch}
-        if intel := [host for host, torch in torch_of.items() if torch.get("xpu")]:
+        if intel := list(dict.fromkeys(rank.host for rank in ranks if _of_intel(rank))):
             text = f"{', '.join(intel)}: {INTEL}"
             yield Finding("gpus", "warning", text, ON_PROCESSORS, {"hosts": intel})
             return

@@ -19,6 +19,7 @@ from hpctrain.exchange.buckets import Bucket
 from hpctrain.exchange.few_bits import Rounding
 from hpctrain.exchange.parts import require_float32_model
 from hpctrain.exchange.setting import ExchangeContext
+from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import GpuReducer
 from hpctrain.transport.shared_verbs import timed
 
@@ -64,6 +65,7 @@ class GpuFewBitSums(Rounding):
         self._under_way = False
         found = " or ".join(map(str, formats))
         self.algorithm = f"{found} an entry, to owners, and their sums to all, by {reducer.name}"
+        self.algorithm += nccl_network.remark(context.comm.topology.n_nodes)
 
     def start(self, index: int, bucket: Tensor) -> None:
         """Collective. Begin the sum of one bucket, in order."""

@@ -96,7 +96,7 @@ def open_session(loaded: Loaded, world: World, options: Options) -> Iterator[Ses
         run = loaded.run
         watchdog.judge_by(run.watchdog.warn_s, run.watchdog.abort_s or None)
         device = choose_device(run.train.device, comm, share=run.train.share_gpus)
-        local.enter_context(numerics(run.train, device))
+        local.enter_context(numerics(run.train, device, fixed_shapes=_fixed_shapes(run)))
         choose_threads(run.train.threads, comm)
         cores = find_cores(comm)
         table = run.data.read_by(cores.readers) if device.type == "cuda" else run.data
@@ -206,6 +206,10 @@ def build_model(
     if run.train.recompute:
         recompute_layers(flat.module)
     if run.train.compile:
-        varies = run.batch.adaptive or getattr(run.data, "collate", None)
-        compile_layers(flat.module, fixed_shapes=device.type == "cuda" and not varies)
+        compile_layers(flat.module, fixed_shapes=device.type == "cuda" and _fixed_shapes(run))
     return flat
+
+
+def _fixed_shapes(run: Run) -> bool:
+    """Whether the batches of a run have few shapes. Local."""
+    return not (run.batch.adaptive or getattr(run.data, "collate", None))

@@ -66,7 +66,9 @@ def _explain_cpu(comm: Communicator) -> None:
     for host, (has_intel, files) in zip(comm.topology.hosts, told, strict=True):
         if has_intel:
             raise BackendError(f"{host} has {gpus.INTEL}; {gpus.ON_PROCESSORS}")
-        if files and comm.rank == 0:
+        if gpus.are_intel(files) and comm.rank == 0:
+            say(f"training on processors: {host} has {gpus.INTEL}")
+        elif files and comm.rank == 0:
             say(
                 f"training on processors: {host} has GPUs ({', '.join(files)}), and torch "
                 f"{torch.__version__} sees none. Ask the scheduler for them, and install a torch "
@@ -98,9 +100,10 @@ def require_equal_gpus(comm: Communicator, device: torch.device, kind: str) -> N
 
 
 @contextmanager
-def numerics(train: Train, device: torch.device) -> Iterator[None]:
+def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Iterator[None]:
     """Local. How exactly, and how repeatably, a GPU computes.
 
+    With `fixed_shapes` cuDNN chooses its kernels by trying them, which it does anew for each shape.
     What a run may leave as it is, and the number of threads, are afterwards as before.
 
     Raises:
@@ -113,6 +116,8 @@ def numerics(train: Train, device: torch.device) -> Iterator[None]:
         )
     deterministic, threads = torch.get_deterministic_debug_mode(), torch.get_num_threads()
     products, convolutions = torch.get_float32_matmul_precision(), torch.backends.cudnn.allow_tf32
+    tries = torch.backends.cudnn.benchmark
+    torch.backends.cudnn.benchmark = (tries or fixed_shapes) and not train.deterministic
     exact = train.precision == "float32"
     torch.set_float32_matmul_precision("highest" if exact else "high")
     torch.backends.cudnn.allow_tf32 = not exact
@@ -126,6 +131,7 @@ def numerics(train: Train, device: torch.device) -> Iterator[None]:
         torch.set_num_threads(threads)
         torch.set_float32_matmul_precision(products)
         torch.backends.cudnn.allow_tf32 = convolutions
+        torch.backends.cudnn.benchmark = tries
 
 
 def unused_speed(train: Train, device: torch.device) -> str | None:

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 VISIBLE = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 """The variables by which GPUs are shown to a process."""
+_INTEL_VENDOR, _INSIDE_PROCESSOR = "0x8086", "0000:00:02.0"
+"""As PCI has them."""
 INTEL = "Intel GPUs, and hpctrain trains on those of NVIDIA and AMD alone"
 ON_PROCESSORS = (
     'to train on the processors, set train.device = "cpu", or leave hpctrain.device() out of a '
@@ -87,10 +89,24 @@ def has_intel() -> bool:
     return hasattr(torch, "xpu") and torch.xpu.is_available()
 
 
-def device_files() -> list[str]:
-    """Names of the node's GPUs in /dev, whoever may use them. Local."""
-    dev = Path("/dev")
-    return sorted(p.name for p in dev.glob("nvidia[0-9]*")) or ["kfd"][: (dev / "kfd").exists()]
+def device_files(root: Path = Path("/")) -> list[str]:
+    """Names of the node's GPUs in /dev, whoever may use them. Local.
+
+    Of Intel's only cards: the graphics inside a processor is nothing that a run was meant for.
+    """
+    dev = root / "dev"
+    found = sorted(p.name for p in dev.glob("nvidia[0-9]*")) or ["kfd"][: (dev / "kfd").exists()]
+    return found or sorted(
+        f"dri/{vendor.parents[1].name}"
+        for vendor in root.glob("sys/class/drm/renderD*/device/vendor")
+        if vendor.read_text().strip() == _INTEL_VENDOR
+        and vendor.parent.resolve().name != _INSIDE_PROCESSOR
+    )
+
+
+def are_intel(files: Sequence[str]) -> bool:
+    """Whether these `device_files` are cards of Intel's. Local."""
+    return any(name.startswith("dri/") for name in files)
 
 
 def nearest() -> list[int]:

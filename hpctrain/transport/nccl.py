@@ -17,6 +17,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined] # public, n
 
 from hpctrain.errors import BackendError
 from hpctrain.state import shard_bounds
+from hpctrain.transport import nccl_network
 from hpctrain.transport.address import HOST, reachable
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.half_sum import TORCH_DTYPES, BucketOrder, WireDtype
@@ -73,7 +74,6 @@ class NcclReducer:
                 "hpctrain makes a process group of its own: leave init_process_group out, or set "
                 'exchange.dense_backend = "mpi"'
             )
-        self.algorithm = f"chosen by {backend} (torch.distributed)"
         self.averages = False
         self._comm = comm
         self._wire = TORCH_DTYPES.get(wire_dtype)
@@ -85,6 +85,8 @@ class NcclReducer:
         """Of the last step: a GPU has them before it when `finish` has returned."""
         self._device = torch.cuda.current_device() if backend == "nccl" else None
         self._group = _join(backend, comm, timeout_s)
+        network = nccl_network.remark(comm.topology.n_nodes)
+        self.algorithm = f"chosen by {backend} (torch.distributed){network}"
 
     @property
     def current(self) -> int:
@@ -239,14 +241,16 @@ def begin_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCP
         The store, which rank 0 serves as long as somebody holds it there.
     """
     store = _rendezvous(comm, min(timeout_s, _MEETING_S))
-    dist.init_process_group(
-        backend,
-        store=store,
-        rank=comm.rank,
-        world_size=comm.size,
-        timeout=timedelta(seconds=timeout_s),
-    )
-    _connect(dist.group.WORLD)
+    listens = comm.rank == 0 and comm.topology.n_nodes > 1
+    with nccl_network.listening() if listens else nullcontext():
+        dist.init_process_group(
+            backend,
+            store=store,
+            rank=comm.rank,
+            world_size=comm.size,
+            timeout=timedelta(seconds=timeout_s),
+        )
+        _connect(dist.group.WORLD)
     return store
 
 

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import nn
 
-from hpctrain import attach
+from hpctrain import attach, reconcile
 from hpctrain.config.read import from_mapping
 from hpctrain.data.spec import Spec
 from hpctrain.exchange import Dense, Topk
@@ -22,6 +22,8 @@ from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.sgd import SgdOptimiser
 from hpctrain.start import run_on
+from hpctrain.sync import Average
+from hpctrain.trainer import build
 from hpctrain.trainer.build import Options, World
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
@@ -197,6 +199,61 @@ def test_a_loop_of_ones_own_ends_as_on_the_cpu(exchange, monkeypatch):
     with one_gpu(monkeypatch):
         for found in own_loop("cuda", exchange):
             torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
+
+
+def tracked_loop(device, door, folder, steps):
+    """Of two ranks, which go on from what the folder holds; the weights at the end."""
+
+    def rank_program(comm):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)).to(device)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        taken = []
+        with door(model, optimizer, comm=comm) as sync:
+            sync.track(out=folder)
+            for step in sync.steps(steps):
+                random = torch.Generator().manual_seed(2 * step + comm.rank)
+                optimizer.zero_grad()
+                model(torch.randn(5, 6, generator=random).to(device)).square().mean().backward()
+                optimizer.step()
+                taken.append(step)
+        return taken, model[0].weight.detach().cpu()
+
+    return run_threads(2, rank_program, only_waits=True)[0]
+
+
+DOORS = {
+    "attach": lambda *given, comm: attach(*given, Dense(dense_backend="mpi"), comm=comm),
+    "int4": lambda *given, comm: attach(*given, Dense(wire_dtype="int4"), comm=comm),
+    "reconcile": lambda *given, comm: reconcile(*given, Average(every=2), comm=comm),
+}
+
+
+@pytest.mark.parametrize("door", DOORS)
+def test_a_loop_of_ones_own_resumes_and_ends_as_on_the_cpu(door, tmp_path, monkeypatch):
+    _, expected = tracked_loop("cpu", DOORS[door], tmp_path / "cpu", 8)
+    with one_gpu(monkeypatch):
+        tracked_loop("cuda", DOORS[door], tmp_path / "gpu", 4)
+        taken, found = tracked_loop("cuda", DOORS[door], tmp_path / "gpu", 8)
+    assert taken == [4, 5, 6, 7]
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.parametrize(("batch", "fixed"), [({}, True), (CASES["goodput"], False)])
+def test_layers_are_compiled_for_fixed_shapes_where_batches_stay(
+    batch, fixed, tmp_path, monkeypatch
+):
+    asked = []
+
+    def compile_layers(module, *, fixed_shapes):
+        asked.append((fixed_shapes, torch.backends.cudnn.benchmark))
+
+    monkeypatch.setattr(build, "compile_layers", compile_layers)
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
+    monkeypatch.setattr(torch, "compile", lambda function, **_: function)
+    with one_gpu(monkeypatch):
+        train(TREE | batch | {"train": TREE["train"] | {"compile": True}}, tmp_path / "run")
+    assert asked == [(fixed, fixed)] * 2
 
 
 class QueuedReducer(ThreadReducer):

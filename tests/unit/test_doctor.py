@@ -218,6 +218,7 @@ def test_intel_gpus_are_named_as_training_names_them() -> None:
     found = only(look(pair(probe=Probe(torch=torch))), "gpus")
     assert found.text.startswith("n0: Intel GPUs, and hpctrain trains on those of NVIDIA and AMD")
     assert 'set train.device = "cpu"' in found.fix
+    assert only(look(pair(gpus=Gpus(devices=["dri/renderD128"]))), "gpus").text == found.text
 
 
 def test_slow_gpus_are_named() -> None:
@@ -234,6 +235,14 @@ def test_slow_gpus_are_named() -> None:
     speeds[3] = replace(speeds[3], tflops=700.0, step_ms=9.0)
     assert next(gpu_speed.check(speeds, ranks)).text.startswith("rank 3: on n1")
     assert list(gpu_speed.check([], ranks)) == []
+
+
+@pytest.mark.parametrize(("network", "level"), [("TCP", "note"), ("IB", "ok")])
+def test_sums_of_gpus_over_tcp_are_named(network, level) -> None:
+    speeds = [GpuSpeed(r, f"n{r}", "H100", 700.0, 5.0, {"cross": 2.0}, network) for r in range(2)]
+    _, sums = gpu_speed.check(speeds, [facts(rank, 2) for rank in range(2)])
+    assert sums.text.startswith(f"between nodes over {network} 2 GB/s")
+    assert (sums.level, "plugin" in sums.fix) == (level, network == "TCP")
 
 
 def test_nodes() -> None:

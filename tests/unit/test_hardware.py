@@ -233,12 +233,45 @@ def test_a_run_leaves_its_settings_to_none_after_it(monkeypatch):
 
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     before = settings()
-    with numerics(Train(steps=1, deterministic=True), torch.device("cpu")):
+    with numerics(Train(steps=1, deterministic=True), torch.device("cpu"), fixed_shapes=True):
         torch.set_num_threads(before[1] + 1)
         assert settings() == (True, before[1] + 1, "highest", False)  # of convolutions, too
-    with numerics(Train(steps=1, precision="tf32", device="cuda"), torch.device("cpu")):
+    with numerics(
+        Train(steps=1, precision="tf32", device="cuda"), torch.device("cpu"), fixed_shapes=True
+    ):
         assert settings()[2:] == ("high", True)
     assert settings() == before
+
+
+@pytest.mark.parametrize(
+    ("fixed", "deterministic", "tries"),
+    [(True, False, True), (False, False, False), (True, True, False)],
+)
+def test_cudnn_tries_its_kernels_where_shapes_stay(monkeypatch, fixed, deterministic, tries):
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
+    train = Train(steps=1, deterministic=deterministic)
+    with numerics(train, torch.device("cpu"), fixed_shapes=fixed):
+        assert torch.backends.cudnn.benchmark == tries
+    assert not torch.backends.cudnn.benchmark
+
+
+def test_cards_of_intel_are_seen_without_a_torch_for_them(tmp_path):
+    cards = {"0000:00:02.0": "0x8086", "0000:18:00.0": "0x8086", "0000:42:00.0": "0x1a03"}
+    for number, (address, vendor) in enumerate(cards.items(), start=128):
+        card, entry = tmp_path / address, tmp_path / f"sys/class/drm/renderD{number}"
+        card.mkdir()
+        (card / "vendor").write_text(f"{vendor}\n")
+        entry.mkdir(parents=True)
+        (entry / "device").symlink_to(card)
+    assert gpus.device_files(tmp_path) == ["dri/renderD129"]
+
+
+def test_a_run_beside_them_says_that_it_trains_on_the_processors(devices, monkeypatch, capsys):
+    monkeypatch.setattr(gpus, "device_files", lambda: ["dri/renderD129"])
+    assert devices("auto", [(), ()]) == ["cpu", "cpu"]
+    said = capsys.readouterr().err
+    assert said.count("training on processors: node0 has Intel GPUs") == 1
 
 
 def test_a_checkpoint_on_cpus_does_not_start_the_gpu(monkeypatch):

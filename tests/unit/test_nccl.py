@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 import pytest
 import torch
 
 from hpctrain.state import shard_bounds
-from hpctrain.transport import nccl
+from hpctrain.transport import nccl, nccl_network
 from hpctrain.transport.nccl import NcclReducer
 from hpctrain.transport.threads import run_threads
 from tests import fake_gpu_nccl
@@ -31,6 +34,41 @@ def one_sum(reducer, comm, elsewhere=lambda: None):
         reducer.start(0, bucket)
     reducer.finish()
     return bucket.tolist()
+
+
+@pytest.mark.parametrize(
+    ("network", "node_of", "debug", "told"),
+    [
+        ("Socket", [0, 1], "", ", between nodes over TCP"),
+        ("AWS Libfabric", [0, 1], "", ", between nodes over AWS Libfabric"),
+        ("Socket", [0, 0], "", ""),
+        ("Socket", [0, 1], "WARN", ""),  # the log is somebody else's
+    ],
+)
+def test_the_network_between_nodes_is_named(gpu, monkeypatch, network, node_of, debug, told):
+    connect = fake_gpu_nccl.Group.connect
+
+    def logged(group):
+        if group.comm.rank == 0 and os.environ.get("NCCL_DEBUG") == "INFO":
+            line = f"n0:7:7 [0] NCCL INFO Using network {network}\n"
+            Path(os.environ["NCCL_DEBUG_FILE"]).write_text(line)
+        connect(group)
+
+    def rank_program(comm):
+        reducer = NcclReducer(comm, names=["a"])
+        reducer.close()
+        return reducer.algorithm
+
+    monkeypatch.setattr(fake_gpu_nccl.Group, "connect", logged)
+    monkeypatch.setattr(nccl_network, "_taken", "")
+    for name in [name for name in os.environ if name.startswith("NCCL_DEBUG")]:
+        monkeypatch.delenv(name)
+    if debug:
+        monkeypatch.setenv("NCCL_DEBUG", debug)
+    before = dict(os.environ)
+    first, _ = run_threads(2, rank_program, node_of=node_of)
+    assert first == f"chosen by nccl (torch.distributed){told}"
+    assert os.environ == before
 
 
 def test_no_sum_of_a_step_waits_for_a_rank_that_is_elsewhere(gpu):
