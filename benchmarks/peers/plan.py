@@ -83,7 +83,7 @@ PLANS = {
             "DDP float16, buckets of 1 MiB",
             "DDP PowerSGD-4, dense for 200 steps",
             "hpctrain dense int4",
-            "hpctrain dense int4, buckets of 4 MiB",
+            "hpctrain dense int4, buckets of 1 MiB",
             "hpctrain DiLoCo, every 32",
             "torchft DiLoCo, every 32",
             MUON,

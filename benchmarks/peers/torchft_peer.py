@@ -1,6 +1,7 @@
 """torchft's DiLoCo over Gloo, as its pages say; each rank is a replica group of its own.
 
-Needs `pip install torchft`. Rank 0 runs its lighthouse, and each rank a manager and a store.
+Needs `pip install torchft "opentelemetry-sdk==1.39.*"`: torchft 0.2.0 cannot be imported with 1.46.
+Rank 0 runs its lighthouse, and each rank a manager and a store.
 
 Source: A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models",
 2023, arXiv 2311.08105, with the outer optimizer of that paper.
