@@ -95,7 +95,8 @@ def summarise(progress: Progress, loss: float | None = None) -> Summary:
         ValueError: dense was not trained yet, and no loss is given.
     """
     plan = progress.plan
-    curves = {name: _curves(progress, name) for name in (plan.dense, *progress.systems)}
+    trained = (plan.dense, *(SYSTEMS[name].steps_of or name for name in progress.systems))
+    curves = {name: _curves(progress, name) for name in trained}
     dense = {seed: curves[plan.dense].get(seed, []) for seed in plan.seeds}
     dense = {seed: curve for seed, curve in dense.items() if curve}
     if loss is None:
