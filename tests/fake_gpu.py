@@ -25,6 +25,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils import dlpack
 
+from hpctrain.models.spread import is_spread
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.passes import Passes
 
@@ -116,10 +117,15 @@ class FakeGpu:
         time.sleep(max(0.0, self._free_at - time.perf_counter()))
 
 
+def on_gpu(found: Any) -> bool:
+    """Whether it is a tensor there; those that torch spreads over ranks all are."""
+    return isinstance(found, OnGpu) or is_spread(found)
+
+
 def move(found: Any, kind: type[Tensor]) -> Any:
     """The same tensors, also inside tuples, as another kind."""
     if isinstance(found, Tensor):
-        return found if type(found) is kind else found.as_subclass(kind)
+        return found if type(found) is kind or is_spread(found) else found.as_subclass(kind)
     if type(found) in (tuple, list):
         return type(found)(move(part, kind) for part in found)
     if isinstance(found, tuple) and not isinstance(found, torch.Size):  # as torch.topk returns
@@ -145,7 +151,7 @@ WAITS |= {Tensor.__index__, Tensor.nonzero, torch.nonzero, Tensor.equal, torch.e
 FROM_HOST = {torch.tensor, torch.as_tensor}
 """What copies numbers of Python's to the GPU, and waits for that."""
 ACROSS = {Tensor.copy_, Tensor.__setitem__, Tensor.__getitem__, Tensor.set_}
-ACROSS |= {torch._has_compatible_shallow_copy_type}
+ACROSS |= {Tensor.view_as, torch._has_compatible_shallow_copy_type}
 """What takes tensors of two devices."""
 AUTOGRAD = "autograd"
 """Begins the names of threads that compute backward passes."""
@@ -175,7 +181,7 @@ class Pretending(TorchFunctionMode):
     ) -> Any:
         kwargs = dict(kwargs or {})
         first = args[0] if args else None
-        here = isinstance(first, OnGpu)
+        here = on_gpu(first)
         name = getattr(func, "__name__", "")
         if func in (torch.device, torch._C._nn._parse_to):
             return func(*args, **kwargs)
@@ -200,11 +206,9 @@ class Pretending(TorchFunctionMode):
             self._gpu.pinned += 1
             self._gpu.touch()
         given = tensors([*args, *kwargs.values()])
-        some = any(isinstance(t, OnGpu) for t in given)
+        some = any(map(on_gpu, given))
         if some and func not in ACROSS:
-            strangers = [
-                t for t in given if not isinstance(t, OnGpu) and (t.dim() or name in JOINS)
-            ]
+            strangers = [t for t in given if not on_gpu(t) and (t.dim() or name in JOINS)]
             assert not strangers, f"{name}: tensors on cuda:0 and cpu in one call"
         if some and name in WITHOUT_KERNEL:
             raise NotImplementedError(f"{name} has no CUDA kernel in torch 2.4")
@@ -216,7 +220,7 @@ class Pretending(TorchFunctionMode):
             some = torch.device(device).type == "cuda"
             if some and func in FROM_HOST:
                 self._gpu.wait()
-        if func is Tensor.copy_:  # returns its first argument
+        if func in (Tensor.copy_, Tensor.view_as):  # return their first argument
             some = here
         return move(func(*args, **kwargs), OnGpu if some else Tensor)
 
@@ -228,7 +232,7 @@ class Pretending(TorchFunctionMode):
         return run
 
     def _to(self, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Tensor:
-        here = there = isinstance(tensor, OnGpu)
+        here = there = on_gpu(tensor)
         dtype, order, later = None, None, bool(kwargs.get("non_blocking"))
         if func is not Tensor.to:
             there = func is Tensor.cuda
@@ -244,7 +248,7 @@ class Pretending(TorchFunctionMode):
         found = Tensor.to(tensor, dtype or tensor.dtype, memory_format=order)
         if there != here and found.data_ptr() == tensor.data_ptr():
             found = found.clone()
-        return found.as_subclass(OnGpu if there else Tensor)
+        return found if is_spread(found) else found.as_subclass(OnGpu if there else Tensor)
 
     def _blocks(self, args: Any, kwargs: Any) -> bool:
         kinds = {isinstance(t, OnGpu) for t in args[:2]}
@@ -283,6 +287,16 @@ class HostGenerator(torch.Generator):
 
     def __new__(cls, device: object = "cpu") -> HostGenerator:
         return super().__new__(cls, "cpu")
+
+
+def hooked(gpu: FakeGpu, method: Callable[..., Any]) -> Callable[..., Any]:
+    """Autograd calls its nodes' hooks, and what is queued for the end, outside any mode."""
+
+    def call(self, *args):
+        with Pretending(gpu):
+            return method(self, *(move(arg, OnGpu) for arg in args))
+
+    return call
 
 
 @contextlib.contextmanager
@@ -326,15 +340,6 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         found = group(lists, with_indices)
         return {(lists[0][0].device, dtype): rest for (_, dtype), rest in found.items()}
 
-    def hooked(function):
-        """Autograd calls its nodes' hooks, and what is queued for the end, outside any mode."""
-
-        def call(self, *args):
-            with Pretending(gpu):
-                return function(self, *(move(arg, OnGpu) for arg in args))
-
-        return call
-
     watch, from_dlpack = AttachedModel.watch, dlpack.from_dlpack
 
     def watched(model, parameters):
@@ -359,8 +364,8 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         patch.setattr(threading.Thread, "run", run_pretending)
         patch.setattr(threading.Thread, "start", start_told)
         patch.setattr(AttachedModel, "watch", watched)
-        patch.setattr(AttachedModel, "_reached", hooked(AttachedModel._reached))
-        patch.setattr(Passes, "_end", hooked(Passes._end))
+        patch.setattr(AttachedModel, "_reached", hooked(gpu, AttachedModel._reached))
+        patch.setattr(Passes, "_end", hooked(gpu, Passes._end))
         torch.__future__.set_overwrite_module_params_on_conversion(True)
         try:
             with Pretending(gpu):

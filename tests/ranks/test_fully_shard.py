@@ -11,12 +11,13 @@ from torch import nn
 
 from hpctrain import attach, reconcile, track
 from hpctrain.errors import UsageError
-from hpctrain.exchange import Topk
+from hpctrain.exchange import Dense, Topk
 from hpctrain.runs.checkpoint.manifest import latest
 from hpctrain.runs.checkpoint.restore import load_model
 from hpctrain.sync import Average, Leader
 from hpctrain.trainer.own_loop.sharded_model import LocalParts
 from hpctrain.transport.nccl import begin_distributed
+from tests.fake_gpu import one_gpu
 
 pytestmark = pytest.mark.ranks(4)
 SAMPLES = 12
@@ -105,6 +106,7 @@ def contrastive(model, optimizer, sync, mine):
     for step in range(4):
         rows = model(batch(step, mine)[0])
         rows = sync.gather(rows) if sync else rows
+        rows = rows.div_(2)
         (rows @ rows.T).logsumexp(1).mean().backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -119,6 +121,16 @@ def summed(model, optimizer, sync, mine):
         optimizer.zero_grad()
 
 
+def in_place(model, optimizer, sync, mine):
+    """As `summed`, in a loop that divides what the model returns by a temperature."""
+
+    def tempered(inputs):
+        return model(inputs).div_(2)
+
+    tempered.parameters = model.parameters
+    summed(tempered, optimizer, sync, mine)
+
+
 def test_ranks_that_hold_a_model_together_draw_different_noise(comm, mesh):
     model = build(mesh)
     with attach(model, torch.optim.SGD(model.parameters(), lr=0.1)):
@@ -127,7 +139,9 @@ def test_ranks_that_hold_a_model_together_draw_different_noise(comm, mesh):
     assert (len(set(drawn)), len(set(orders))) == (4, 1)
 
 
-@pytest.mark.parametrize("loop", [clipped, two_passes, accumulated, weighted, contrastive, summed])
+@pytest.mark.parametrize(
+    "loop", [clipped, two_passes, accumulated, weighted, in_place, contrastive, summed]
+)
 def test_it_ends_where_one_process_ends(loop, comm, mesh):
     alone = build()
     loop(alone, torch.optim.AdamW(alone.parameters(), lr=0.05), None, slice(0, SAMPLES))
@@ -137,7 +151,7 @@ def test_it_ends_where_one_process_ends(loop, comm, mesh):
             for parameter in model.parameters():
                 parameter.mul_(2)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
-    with attach(model, optimizer, loss="sum" if loop is summed else "mean") as sync:
+    with attach(model, optimizer, loss="sum" if loop in (summed, in_place) else "mean") as sync:
         loop(model, optimizer, sync, slice(3 * comm.rank, 3 * comm.rank + 3))
         for mine, theirs in zip(model.parameters(), alone.parameters(), strict=True):
             torch.testing.assert_close(mine.full_tensor(), theirs, rtol=1e-12, atol=1e-14)
@@ -271,14 +285,20 @@ def test_a_layer_that_is_unfrozen_later_is_trained(comm, mesh, regroups):
         torch.testing.assert_close(one.full_tensor(), other, rtol=1e-12, atol=1e-14)
 
 
+EXCHANGES = {
+    "dense": None,
+    "int4": Dense(wire_dtype="int4"),
+    "topk": Topk(gives="gradient", density=0.2, hierarchy=False),
+}
+
+
 def door_of(kind, model, optimizer, comm, out):
     if kind == "track":
         return track(model, optimizer, comm=comm, out=out, every=1000)
     if kind == "average":
         door = reconcile(model, optimizer, Average(every=3), comm=comm)
     else:
-        exchange = Topk(gives="gradient", density=0.2, hierarchy=False) if kind == "topk" else None
-        door = attach(model, optimizer, exchange, comm)
+        door = attach(model, optimizer, EXCHANGES[kind], comm)
     door.track(out=out, every=1000)
     return door
 
@@ -310,3 +330,46 @@ def test_a_spread_model_goes_on_with_the_same_bits(comm, mesh, kind, tmp_path_fa
     found = torch.cat([placed.tensor.flatten() for placed in state.tensors.values()])
     if kind != "track" or comm.rank < 2:  # the pairs know nothing of each other
         torch.testing.assert_close(found, whole, rtol=1e-6, atol=0)
+
+
+def on_device(device, kind, mesh, comm, out, steps):
+    """Goes on from what the folder holds; the steps that it took, and the model at the end."""
+    from torch.distributed.fsdp import fully_shard
+
+    from tests.fake_gpu_spread import Linear
+
+    torch.manual_seed(0)
+    linear = Linear if device == "cuda" else nn.Linear
+    with torch._C.DisableTorchFunction():
+        model = nn.Sequential(linear(5, 7), nn.Tanh(), linear(7, 3))
+        fully_shard(model[0], mesh=mesh)
+        fully_shard(model, mesh=mesh)
+    optimizer, taken = torch.optim.AdamW(model.parameters(), lr=0.05), []
+    with door_of(kind, model, optimizer, comm.duplicate(), out) as sync:
+        for step in sync.steps(steps):
+            mine = slice(3 * comm.rank, 3 * comm.rank + 3)
+            inputs, targets = (part.to(device) for part in batch(step, mine, torch.float32))
+            optimizer.zero_grad()
+            (model(inputs) - targets).square().mean().backward()
+            optimizer.step()
+            taken.append(step)
+    whole = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
+    assert whole.device.type == device
+    return taken, whole.cpu()
+
+
+@pytest.mark.filterwarnings("ignore:FSDP2.* returned a view")  # as all simulated results are
+@pytest.mark.parametrize("kind", ["track", "dense", "int4", "topk", "average"])
+def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
+    comm, mesh, kind, tmp_path_factory, monkeypatch
+):
+    from tests.fake_gpu_spread import with_spread_tensors
+
+    folder = comm.broadcast_json(str(tmp_path_factory.mktemp(kind)) if comm.rank == 0 else None)
+    _, expected = on_device("cpu", kind, mesh, comm, f"{folder}/cpu", 9)
+    with one_gpu(monkeypatch) as gpu:
+        with_spread_tensors(gpu, monkeypatch)
+        on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 6)
+        taken, found = on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 9)
+    assert taken == [6, 7, 8]
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)

@@ -225,8 +225,7 @@ class ShardedModel(AttachedModel):
         """
         if not output.requires_grad:
             return output
-        outside = output.view_as(output)
-        outside.register_hook(lambda gradient: gradient * self._passes.pending)
+        outside: Tensor = _Weighted.apply(output, self._passes)
         return outside
 
     def _begin(self, gradient: Tensor) -> None:
@@ -241,6 +240,22 @@ class ShardedModel(AttachedModel):
         self._parts.take_gradients()
         super()._set_aside()
         self._parts.drop_gradients()
+
+
+class _Weighted(torch.autograd.Function):
+    """The same memory, whose gradient is multiplied by `Passes.pending`.
+
+    A view with a hook would lose the hook where the loop changes it in place.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, output: Tensor, passes: Passes) -> Tensor:
+        ctx.passes = passes
+        return output.detach()
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return gradient * ctx.passes.pending, None
 
 
 def _place(root: nn.Module, name: str) -> nn.Module:

@@ -1,0 +1,45 @@
+"""torch's `fully_shard` on the simulated GPU.
+
+torch gathers and scatters as on a CPU. What it hands out is on the GPU: the parts of its `DTensor`s
+and, in a `Linear` of this module, the whole weights.
+"""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from hpctrain.trainer.own_loop.sharded_model import LocalParts
+from tests.fake_gpu import FakeGpu, OnGpu, hooked, move
+
+
+class Linear(nn.Linear):
+    """Takes inputs on the GPU."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return F.linear(inputs, *move([self.weight, self.bias], OnGpu))
+
+
+def with_spread_tensors(gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A `DTensor` takes its part from the GPU and gives it there."""
+    from_local = DTensor.from_local
+
+    def gives(method):
+        def call(tensor, *args, **kwargs):
+            with torch._C.DisableTorchFunction():
+                return move(method(tensor, *args, **kwargs), OnGpu)
+
+        return call
+
+    def takes(local, *args, **kwargs):
+        assert isinstance(local, OnGpu), "a part on the CPU for a mesh of GPUs"
+        with torch._C.DisableTorchFunction():
+            return from_local(move(local, Tensor), *args, **kwargs)
+
+    monkeypatch.setattr(DTensor, "to_local", gives(DTensor.to_local))
+    monkeypatch.setattr(DTensor, "full_tensor", gives(DTensor.full_tensor))
+    monkeypatch.setattr(DTensor, "from_local", staticmethod(takes))
+    monkeypatch.setattr(LocalParts, "take_gradients", hooked(gpu, LocalParts.take_gradients))
