@@ -20,7 +20,12 @@ _BLOCK_ON_GPU = 1 << 30
 
 def norm(vector_N: Tensor) -> Tensor:
     """() float64: the Euclidean norm."""
-    return _joined([torch.linalg.vector_norm(block) for block in _blocks(vector_N)])
+    vector_N, block = vector_N.detach(), _block(vector_N)
+    whole = len(vector_N) // block * block
+    norms = [torch.linalg.vector_norm(vector_N[whole:])]
+    if whole:  # as rows, in one call that threads share
+        norms[:0] = torch.linalg.vector_norm(vector_N[:whole].view(-1, block), dim=1)
+    return _joined(norms)
 
 
 def distance(one_N: Tensor, other_N: Tensor) -> Tensor:
@@ -35,8 +40,12 @@ def dot(one_N: Tensor, other_N: Tensor) -> Tensor:
     return torch.stack([torch.dot(one, other) for one, other in pairs]).sum(dtype=torch.float64)
 
 
+def _block(vector_N: Tensor) -> int:
+    return _BLOCK_ON_GPU if vector_N.is_cuda else _BLOCK
+
+
 def _blocks(vector_N: Tensor) -> Sequence[Tensor]:
-    return torch.split(vector_N.detach(), _BLOCK_ON_GPU if vector_N.is_cuda else _BLOCK)
+    return torch.split(vector_N.detach(), _block(vector_N))
 
 
 def _joined(norms: Sequence[Tensor]) -> Tensor:

@@ -18,7 +18,7 @@ def long():
     return torch.randn(LONG, generator=torch.Generator().manual_seed(0))
 
 
-@pytest.mark.parametrize("n", [0, 1, 1000, LONG])
+@pytest.mark.parametrize("n", [0, 1, 1000, 1 << 21, LONG])
 def test_they_are_those_of_float64(long, n):
     one, other = long[:n], long[:n].flip(0)
     close = {"rtol": 5e-5, "atol": 0.0}
