@@ -2,10 +2,11 @@
 
     python -m benchmarks.gpu.operations
 
-A GPT with GPT-2's 12 layers, narrow, since width changes no count; one rank, AdamW, gradients
-clipped. Counted is each operation of torch that is more than a view, forward, backward and update;
-and how many tensors of the parameters' size those touch that do nothing but go over the parameters,
-gradients or moments. The difference between a long and a short training leaves out start and end.
+A GPT of 124 M parameters on short windows, since their length changes no count; one rank, AdamW,
+gradients clipped. Counted is each operation of torch that is more than a view, forward, backward
+and update; and how many tensors of the parameters' size those touch that do nothing but go over the
+parameters, gradients or moments. The difference between a long and a short training leaves out
+start and end.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from benchmarks.gpu.models import VOCABULARY
 from hpctrain.config.read import from_mapping
 from hpctrain.start import run_on
 from hpctrain.trainer.build import Options, World
@@ -32,15 +34,15 @@ from hpctrain.transport import mpi
 
 SHORT, LONG = 4, 8
 """Steps."""
-BATCH, CONTEXT, WORDS = 2, 13, 512
+BATCH, CONTEXT = 2, 13
 """So that no activation has the size of a parameter."""
 TREE: dict[str, Any] = {
     "data": {
         "kind": "benchmarks.gpu.models:tokens",
-        "args": {"count": 64, "context": CONTEXT, "vocabulary": WORDS},
-        "n_outputs": WORDS,
+        "args": {"count": 64, "context": CONTEXT, "vocabulary": VOCABULARY},
+        "n_outputs": VOCABULARY,
     },
-    "model": {"kind": "gpt", "n_layer": 12, "n_head": 2, "d_model": 32},
+    "model": {"kind": "gpt", "n_layer": 12, "n_head": 12, "d_model": 768},
     "optimiser": {"kind": "adamw", "clip_norm": 1.0},
     "lr": {"base": 1e-4},
     "batch": {"batch_global": BATCH, "measure": "off"},
@@ -52,8 +54,8 @@ TREE: dict[str, Any] = {
 
 PASSES = "passes over the parameters"
 WIDE = TREE["model"]["d_model"]
-PARAMETERS = {WIDE, WIDE * WORDS, WIDE * CONTEXT, *(n * WIDE**2 for n in (1, 3, 4))}
-TOTAL = WIDE * (WORDS + CONTEXT + 1) + 12 * (12 * WIDE**2 + 2 * WIDE)
+PARAMETERS = {WIDE, WIDE * VOCABULARY, WIDE * CONTEXT, *(n * WIDE**2 for n in (1, 3, 4))}
+TOTAL = WIDE * (VOCABULARY + CONTEXT + 1) + 12 * (12 * WIDE**2 + 2 * WIDE)
 PARAMETERS.add(TOTAL)
 
 
@@ -78,7 +80,8 @@ class Count(TorchDispatchMode):
             self.found[name] += 1
             leaves = tree_leaves((args, kwargs, result))
             sizes = {id(x): x.numel() for x in leaves if isinstance(x, Tensor) and x.numel() > 1}
-            if sizes and PARAMETERS.issuperset(sizes.values()):
+            # The gradient's norm is taken in blocks of another size.
+            if "vector_norm" in name or PARAMETERS.issuperset(sizes.values()):
                 self.found[PASSES] += sum(sizes.values())
         return result
 

@@ -40,6 +40,7 @@ CASES: dict[str, Tree] = {
     "powersgd": {"exchange": {"kind": "powersgd", "start_step": 2}},
     "quantise": {"exchange": {"kind": "quantise"}},
     "delayed": {"exchange": {"kind": "delayed"}},
+    "auto": {"exchange": {"kind": "auto"}},
     "adamw, clipped, sharded": {"optimiser": {"kind": "adamw", "clip_norm": 0.5, "sharded": True}},
     "local SGD": APART | {"sync": [{"kind": "average", "every": 4}]},
     "leader": APART | {"sync": [{"kind": "leader", "every": 3}]},

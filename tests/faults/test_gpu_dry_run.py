@@ -10,5 +10,5 @@ def test_the_dry_run_finds_nothing_wrong(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=400)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     found = json.loads((tmp_path / "gpu.json").read_text())
-    assert sum("ranks" in name for name in found) == 16
+    assert sum("ranks" in name for name in found) == 17
     assert not any("left out" in name for name in found)
