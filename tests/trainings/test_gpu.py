@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import json
 import math
 import os
@@ -17,6 +18,7 @@ from torch import nn
 from hpctrain import attach, reconcile
 from hpctrain.config.read import from_mapping
 from hpctrain.data.spec import Spec
+from hpctrain.data.table import Source
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
@@ -25,7 +27,7 @@ from hpctrain.start import run_on
 from hpctrain.sync import Average
 from hpctrain.trainer import build
 from hpctrain.trainer.build import Options, World
-from hpctrain.transport import threads
+from hpctrain.transport import gpus, threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadReducer, run_threads
 from hpctrain.transport.threads.baton import RankError
@@ -100,6 +102,10 @@ def train(tree: dict[str, Any], folder: Path, resume: str = "never") -> float:
         patch.setattr(os, "fsync", lambda _: None)  # a third of the time, and no disk fails here
         first, _ = run_threads(2, rank_program, only_waits=True)
     return first.results["loss"]
+
+
+def place(device, monkeypatch):
+    return one_gpu(monkeypatch) if device == "cuda" else contextlib.nullcontext()
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -256,6 +262,50 @@ def test_layers_are_compiled_for_fixed_shapes_where_batches_stay(
     assert asked == [(fixed, fixed)] * 2
 
 
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_the_loss_of_tokens_is_compiled_on_a_gpu(device, tmp_path, monkeypatch):
+    """For training and for held-out samples."""
+    with_gradient = set()
+
+    def compiled(loss):
+        def call(outputs, *rest):
+            with_gradient.add(outputs.requires_grad)
+            return loss(outputs, *rest)
+
+        return call
+
+    monkeypatch.setattr(build, "compile_layers", lambda *_, **__: None)
+    monkeypatch.setattr("hpctrain.models.loss._compiled", compiled)
+    arguments = {"count": 16, "context": 4, "vocabulary": 16}
+    tree = TREE | {
+        "data": {"kind": "benchmarks.gpu.models:tokens", "args": arguments, "n_outputs": 16},
+        "model": {"kind": "gpt", "n_layer": 1, "n_head": 1, "d_model": 8},
+        "batch": {"batch_global": 4, "measure": "off"},
+        "train": TREE["train"] | {"steps": 2, "device": device, "compile": True},
+    }
+    with place(device, monkeypatch):
+        train(tree, tmp_path / "run")
+    assert with_gradient == ({True, False} if device == "cuda" else set())
+
+
+@pytest.mark.parametrize(("device", "readers"), [("cpu", []), ("cuda", [3, 3])])
+def test_cores_that_a_gpu_leaves_read_the_data(device, readers, tmp_path, monkeypatch):
+    """Eight cores for two ranks, of which each keeps one for itself."""
+    asked = []
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)))
+    monkeypatch.setattr(Source, "read_by", lambda table, count: asked.append(count) or table)
+    with place(device, monkeypatch):
+        train(TREE | {"train": TREE["train"] | {"steps": 1, "device": device}}, tmp_path / "run")
+    assert asked == readers
+
+
+def test_a_script_that_puts_all_ranks_on_the_first_gpu_is_refused(monkeypatch):
+    with one_gpu(monkeypatch):
+        monkeypatch.setattr(gpus, "identities", lambda: [gpus.identity(0), "GPU-idle"])
+        with pytest.raises(RankError, match=r"ranks 0, 1 on .* compute on the same GPU"):
+            own_loop("cuda", Dense(dense_backend="mpi"))
+
+
 class QueuedReducer(ThreadReducer):
     """Sums on the GPU, as NCCL does: what is asked for is queued, and the host goes on."""
 
@@ -365,8 +415,8 @@ def test_a_gradient_that_is_not_finite_updates_nothing(device, tmp_path, monkeyp
         seen.append(bool(torch.isfinite(optimiser._flat.params_P).all()))
 
     monkeypatch.setattr(SgdOptimiser, "step", step)
-    place = one_gpu(monkeypatch) if device == "cuda" else contextlib.nullcontext()
-    with place, pytest.raises(RankError, match="a gradient of step 3 is inf or NaN"):
+    refused = pytest.raises(RankError, match="a gradient of step 3 is inf or NaN")
+    with place(device, monkeypatch), refused:
         train(tree, tmp_path / "run")
     assert len(seen) >= 6
     assert all(seen)
@@ -381,6 +431,17 @@ def test_what_begins_out_of_step_has_a_storage_of_its_own(width, entry, monkeypa
         starts = [p.storage_offset() for p in flat.parameters]
         assert starts == [where.start if entry is None else entry for where in flat.slices]
         assert all(p.is_cuda and bool((p == 2).all()) for p in flat.parameters)
+
+
+@pytest.mark.parametrize(("width", "resets"), [(8, 0), (3, 1)])
+def test_what_was_compiled_for_aligned_parameters_is_forgotten(width, resets, monkeypatch):
+    """A script may call its compiled model before `attach` moves the parameters."""
+    calls = []
+    importlib.import_module("torch._dynamo")
+    monkeypatch.setattr(torch.compiler, "reset", lambda: calls.append(1))
+    with one_gpu(monkeypatch):
+        FlatModel(nn.Sequential(nn.Linear(8, width), nn.Linear(width, 4)).to("cuda"))
+    assert len(calls) == resets
 
 
 @pytest.mark.parametrize("order", [torch.channels_last, torch.contiguous_format])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from types import SimpleNamespace
 
@@ -147,6 +148,22 @@ def test_gpus_that_torch_cannot_use_are_refused_with_the_remedy(monkeypatch):
 def test_a_rank_takes_the_gpu_beside_its_cores():
     assert gpus.share_out([ALL] * 4, [[3], [3], [0], [0, 1]]) == [3, 2, 0, 1]
     assert gpus.share_out([ALL[:2], ALL[1:2]], [[1], [0]]) == [0, 0]  # who sees fewest is first
+
+
+def test_ranks_choose_by_the_cores_that_they_are_bound_to(monkeypatch):
+    """As on Frontier, the first GPU is not plugged in beside the first cores."""
+    here = threading.local()
+    monkeypatch.setattr(gpus, "identities", lambda: list(ALL))
+    monkeypatch.setattr(gpus, "cores_near", [[6, 7], [2, 3], [0, 1], [4, 5]].__getitem__)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {2 * here.rank, 2 * here.rank + 1})
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+
+    def rank_program(comm):
+        here.rank = comm.rank
+        return choose_device("cuda", comm).index
+
+    assert run_threads(4, rank_program) == [2, 1, 3, 0]
 
 
 @pytest.mark.parametrize(

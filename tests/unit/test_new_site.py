@@ -139,7 +139,8 @@ echo "ranks: $ranks, cores: $cores"
 """
 SBATCH = r"""#!/bin/bash
 grep -q "${NEEDS:+clusters=$NEEDS}" "$2" || { echo "sbatch: error: no cluster" >&2; exit 1; }
-export SLURM_JOB_ID=41 SLURM_JOB_NUM_NODES=2 SLURM_CPUS_PER_TASK=1
+export SLURM_JOB_ID=41 SLURM_JOB_NUM_NODES=2
+export SLURM_CPUS_PER_TASK=$(sed -n 's/^#SBATCH --cpus-per-task=//p' "$2")
 bash "$2" &>"${2%/*}/slurm-41.log"
 echo "41${NEEDS:+;$NEEDS}"
 """
@@ -176,6 +177,10 @@ def test_a_job_that_tries_the_new_profile_starts_as_asked(
     assert "\nranks: 4, cores: 1\n" in out
     if where == "clusters":
         assert "--clusters=wice" in login.words("squeue")
+    Path("train.py").touch()
+    asked = "--site mine --time 1h --nodes 2 --ranks-per-node 3 --cpus-per-rank 8"
+    assert run_command_line(["submit", *asked.split(), "--out", "wide", "--", "train.py"]) == 0
+    assert "ranks: 6, cores: 8\n" in Path("runs/wide.job/slurm-41.log").read_text()
 
 
 def test_a_profile_that_does_not_work_is_corrected_and_tried_again(

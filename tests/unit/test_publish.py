@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 
 from hpctrain.analysis import publish as publishing
-from hpctrain.analysis.publish import SENT, Tracker, follow, publish
+from hpctrain.analysis.publish import SENT, Tracker, connect, follow, publish
 from hpctrain.config.read import load
 from hpctrain.config.toml_text import to_toml
 from hpctrain.errors import BackendError, DataError, NewerFormat, UsageError
@@ -148,6 +150,15 @@ def test_what_replaces_the_run_there_holds_all_of_it(tmp_path):
     for _ in range(2):
         publish(tmp_path, "wandb", tracker)
     assert sent_steps(tracker) == [1, 2, 1, 2]
+
+
+@pytest.mark.parametrize(("mode", "starts_over"), [("online", False), ("offline", True)])
+def test_wandb_says_whether_it_is_offline(mode, starts_over, monkeypatch):
+    """Its mode may come from a variable or from `wandb offline`, so its client is asked."""
+    session = SimpleNamespace(settings=SimpleNamespace(mode=mode))
+    client = SimpleNamespace(Settings=dict, setup=lambda settings: session)
+    monkeypatch.setitem(sys.modules, "wandb", client)
+    assert connect("wandb", "", "mine").starts_over is starts_over
 
 
 def test_following_a_run_outlasts_an_error(tmp_path):
