@@ -82,6 +82,7 @@ PLANS = {
             "DDP float16, small buckets",
             "DDP float16, buckets of 1 MiB",
             "DDP PowerSGD-4, dense for 200 steps",
+            "DDP local SGD, every 32, dense for 100 steps",
             "hpctrain dense int4",
             "hpctrain dense int4, buckets of 1 MiB",
             "hpctrain DiLoCo, every 32",
