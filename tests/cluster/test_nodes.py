@@ -241,7 +241,7 @@ def test_a_model_spread_over_each_node_trains_between_them(cluster: Cluster) -> 
 @pytest.mark.smoke
 def test_doctor_sees_the_nodes(cluster: Cluster, tmp_path: Path) -> None:
     out = cluster.run(["hpctrain", "doctor", "--json"], ranks=4, per_node=1, cwd=tmp_path)
-    report = json.loads(out[out.index("{") :])
+    report = json.loads(out[out.index("{") : out.rindex("}") + 1])
     levels = {finding["check"]: finding for finding in report["findings"]}
     assert levels["nodes"]["level"] == "ok"
     assert not [f for f in report["findings"] if f["level"] == "fault"], out

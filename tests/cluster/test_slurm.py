@@ -315,7 +315,8 @@ def test_addresses_of_ranks_that_mpirun_starts(by: str, site: Site, slurm: Slurm
     agent = "export OMPI_MCA_plm=rsh PRTE_MCA_plm=ssh\n" if by == "agent" else ""
     start = "mpirun -n 4 --map-by ppr:1:node hpctrain topology --json"
     script.write_text(f"#!/bin/sh\n{agent}{start}\n")
-    job = slurm.sbatch("-N4", "--ntasks-per-node=1", "--output=out", script.name, cwd=site.folder)
+    apart = "--output=out", "--error=err"  # now and then mpirun warns of a setpgid that came late
+    job = slurm.sbatch("-N4", "--ntasks-per-node=1", *apart, script.name, cwd=site.folder)
     assert slurm.wait(job)["JobState"] == "COMPLETED"
     found = json.loads((site.folder / "out").read_text())
     switches = [node["switches"] for node in found["nodes"]]
