@@ -31,7 +31,7 @@ def cluster(shared: Path) -> Iterator[Cluster]:
     """Four nodes with links of 1 Gbit/s, two on each switch."""
     if reason := missing():
         refuse(reason)
-    with Cluster.up(4, "1gbit", switches=2, shared=[shared]) as up:
+    with Cluster.up(4, "1gbit", switches=2, shared=[shared], measure=False) as up:
         yield up
 
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from tests.cluster.plan import HEAD, Plan
@@ -32,20 +33,36 @@ class Link:
     """Median for MESSAGE_BYTES sent after IDLE_S without traffic."""
     ideal_s: float
     """MESSAGE_BYTES divided by the rate of the slowest link on the way."""
+    fastest_s: float
+    """Of the same messages: the link itself, since a busy machine only adds time."""
+
+    @property
+    def shaped(self) -> bool:
+        """Whether the link has its rate."""
+        return self._fits(self.fastest_s)
 
     @property
     def good(self) -> bool:
-        return 0.85 * self.ideal_s <= self.seconds <= 1.2 * self.ideal_s + _OVERHEAD_S
+        """Whether most messages get that rate, as timings on it need."""
+        return self._fits(self.seconds)
+
+    def _fits(self, seconds: float) -> bool:
+        return 0.85 * self.ideal_s <= seconds <= 1.2 * self.ideal_s + _OVERHEAD_S
 
     def __str__(self) -> str:
         return (
             f"{self.source} to {self.sink}: {MESSAGE_BYTES} bytes after {1e3 * IDLE_S:g} ms idle "
-            f"took {1e3 * self.seconds:.2f} ms; the rate asks for {1e3 * self.ideal_s:.2f}"
+            f"took {1e3 * self.seconds:.2f} ms, at least {1e3 * self.fastest_s:.2f}; the rate asks "
+            f"for {1e3 * self.ideal_s:.2f}"
         )
 
 
-def measure(cluster: Cluster) -> list[Link]:
+def measure(cluster: Cluster, *, for_timings: bool = True) -> list[Link]:
     """Every link in both directions; a busy machine gets a while to show each as it is.
+
+    Args:
+        cluster: Whose.
+        for_timings: Links must be `good`; else `shaped`, whatever else the machine does.
 
     Raises:
         ClusterError: a link is not what was asked for, so no figure taken on it would be worth
@@ -53,13 +70,14 @@ def measure(cluster: Cluster) -> list[Link]:
     """
     from tests.cluster.cluster import ClusterError
 
+    passes = attrgetter("good" if for_timings else "shaped")
     links = [_measured(cluster, source, sink) for source, sink in _ways(cluster.plan)]
     until = time.monotonic() + _PATIENCE_S
-    while not all(link.good for link in links) and time.monotonic() < until:
+    while not all(map(passes, links)) and time.monotonic() < until:
         links = [
-            link if link.good else _measured(cluster, link.source, link.sink) for link in links
+            link if passes(link) else _measured(cluster, link.source, link.sink) for link in links
         ]
-    bad = [str(link) for link in links if not link.good]
+    bad = [str(link) for link in links if not passes(link)]
     if bad:
         raise ClusterError(
             f"{len(bad)} of {len(links)} links are not as fast or slow as they were to be "
@@ -108,7 +126,7 @@ def _measured(cluster: Cluster, source: str, sink: str) -> Link:
         arrived = json.loads(receiver.stdout.read())
     # One clock for all: the nodes share this machine's.
     seconds = [end - start for start, end in zip(sent, arrived, strict=True)]
-    return Link(source, sink, statistics.median(seconds[2:]), ideal_s)
+    return Link(source, sink, statistics.median(seconds[2:]), ideal_s, min(seconds[2:]))
 
 
 _RECEIVER = f"""

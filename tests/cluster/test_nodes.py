@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import cluster as module
+from tests.cluster import links
 from tests.cluster.cluster import ROOT, Cluster, ClusterError, missing
 from tests.cluster.conftest import refuse
 from tests.cluster.plan import HEAD, Plan
@@ -22,8 +23,17 @@ from tests.recorded import losses
 
 @pytest.mark.smoke
 def test_links_are_as_slow_as_their_rate(cluster: Cluster) -> None:
-    assert len(cluster.links) == 8
-    assert all(link.good for link in cluster.links)
+    found = links.measure(cluster, for_timings=False)
+    assert len(found) == 8
+    assert all(link.shaped for link in found)
+
+
+def test_a_busy_machine_is_told_from_a_wrong_rate() -> None:
+    busy = links.Link("head", "node1", seconds=2.4e-3, ideal_s=0.96e-3, fastest_s=1.1e-3)
+    assert busy.shaped
+    assert not busy.good
+    for seconds in (0.48e-3, 1.92e-3):  # twice the rate, and half of it
+        assert not links.Link("head", "node1", seconds, 0.96e-3, seconds).shaped
 
 
 @pytest.mark.smoke
