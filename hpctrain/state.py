@@ -32,6 +32,9 @@ reset: the tensor is left out of the loaded state; the component starts it afres
 
 Counter = int | float | str | bool | None
 
+CHANNELS_LAST = "channels_last."
+"""In front of a weight's name, a counter of its model: so it lies in all flat vectors."""
+
 
 def shard_bounds(n: int, rank: int, size: int) -> tuple[int, int]:
     """Start and end of `rank`'s piece of a flat vector of n elements. Local.

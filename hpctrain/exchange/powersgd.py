@@ -50,6 +50,7 @@ from hpctrain.exchange.parts import (
 from hpctrain.exchange.table import PowerSgd
 from hpctrain.models import norms
 from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.models.layout import as_matrix
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
@@ -64,7 +65,7 @@ class PowerSgdExchange(CompressedExchange):
         most, rate = config.matrix_rank, config.min_compression_rate
         columns = [factor_columns(shape, most, rate) for shape in flat.shapes]
         pairs = list(zip(flat.views(flat.grads_P), columns, strict=True))
-        grads = [grad.view(grad.shape[0], -1) for grad, k in pairs if k]
+        grads = [as_matrix(grad) for grad, k in pairs if k]
         kept = [k for k in columns if k]
         compressed = (position for position, k in enumerate(columns) if k)
         self._matrix_of = {position: matrix for matrix, position in enumerate(compressed)}

@@ -11,15 +11,16 @@ for all equal layers, wherever theirs begin. On a GPU that ends in a crash or in
 goes by `storage_offset`; so where one parameter begins elsewhere, each has a storage of its own,
 which begins one entry earlier. The vector itself has no gaps.
 
-Weights lie there in the order of their shape, also those of a model in channels-last. On a GPU such
-a model gets its images in that order instead, so that it computes as it would have.
+A weight in channels-last lies there in that order, any other in the order of its shape. Whatever is
+as long as the vector (moments, residuals, centres) lies the same way, in messages and checkpoints
+too. So all ranks take the order of rank 0, and a continued run the one that it began with.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -28,9 +29,9 @@ from torch.utils import dlpack
 
 from hpctrain.errors import ConfigError
 from hpctrain.models import norms
-from hpctrain.models.layout import ChannelsLast
+from hpctrain.models.layout import is_channels_last, shaped
 from hpctrain.models.spread import is_spread, local_part, part_of
-from hpctrain.state import Counter, Placed, State, plain_name
+from hpctrain.state import CHANNELS_LAST, Counter, Placed, State, plain_name
 from hpctrain.transport import gpus
 from hpctrain.transport.communicator import Communicator
 
@@ -88,8 +89,6 @@ class FlatModel:
                 "the model has no trainable parameter (requires_grad); nothing to train"
             )
         _require_uniform(named)
-        if any(p.device.type != "cpu" and _is_channels_last(p) for _, p in named):
-            module.register_forward_pre_hook(_images_channels_last)
         if comes_last is not None:
             named.sort(key=lambda item: comes_last(item[1].shape))
         self.names = [name for name, _ in named]
@@ -100,25 +99,28 @@ class FlatModel:
         for p in self.parameters:
             self.slices.append(slice(self.n_params, self.n_params + p.numel()))
             self.n_params += p.numel()
-        parts = [p.detach().flatten() for p in self.parameters]
-        apart = _may_be_misread(self.parameters, self.slices)
-        if apart:
-            parts.insert(0, parts[0].new_zeros(_ALIGNED // parts[0].element_size()))
-        self._params_P = torch.cat(parts) if parts else torch.empty(0)
-        if apart:
-            self._params_P = self._params_P[len(parts[0]) :]
+        self._channels_last = [is_channels_last(p) for p in self.parameters]
+        self._apart = _may_be_misread(self.parameters, self.slices)
+        like = self.parameters[0].detach() if named else torch.empty(0)
+        before = _ALIGNED // like.element_size() if self._apart else 0
+        self._params_P = like.new_zeros(before + self.n_params)[before:]
         self.grads_P = torch.zeros_like(self._params_P)
         self.on_ready: Callable[[int, int], None] | None = None
-        self._grad_views = dict(zip(self.parameters, self.views(self.grads_P), strict=True))
-        self._param_views = self.views(self._params_P)
-        if apart:
-            self._param_views = [_in_own_storage(view) for view in self._param_views]
-            if "torch._dynamo" in sys.modules:
-                torch.compiler.reset()  # what was compiled before goes by where parameters began
-        for p, view in zip(self.parameters, self._param_views, strict=True):
-            p.data = view
-        self._addresses = [p.data_ptr() for p in self.parameters]
+        if self._apart and "torch._dynamo" in sys.modules:
+            torch.compiler.reset()  # what was compiled before goes by where parameters began
+        self._place([p.detach() for p in self.parameters])
         self.attach_gradients()
+
+    def _place(self, values: list[Tensor]) -> None:
+        """Make the parameters views of the vector, with these values; none of them lies there."""
+        self._grad_views = dict(zip(self.parameters, self.views(self.grads_P), strict=True))
+        parts = [self._params_P[where] for where in self.slices]
+        if self._apart:
+            parts = [_in_own_storage(part) for part in parts]
+        self._param_views = [self.view(position, part) for position, part in enumerate(parts)]
+        for p, view, value in zip(self.parameters, self._param_views, values, strict=True):
+            p.data = view.copy_(value)
+        self._addresses = [p.data_ptr() for p in self.parameters]
 
     @property
     def params_P(self) -> Tensor:
@@ -135,12 +137,43 @@ class FlatModel:
         for part in self._in_evaluation:
             part.training = False
 
+    def view(self, position: int, entries_N: Tensor) -> Tensor:
+        """One parameter's part of a flat vector, with the parameter's shape and strides. Local."""
+        return shaped(entries_N, self.shapes[position], channels_last=self._channels_last[position])
+
     def views(self, vector_P: Tensor) -> list[Tensor]:
-        """Each parameter's part of a flat vector, in the parameter's shape. Local."""
-        return [
-            vector_P[where].view(shape)
-            for where, shape in zip(self.slices, self.shapes, strict=True)
-        ]
+        """The `view` of each parameter in a flat vector. Local."""
+        return [self.view(position, vector_P[where]) for position, where in enumerate(self.slices)]
+
+    @property
+    def layout(self) -> dict[str, Counter]:
+        """Counters for a checkpoint: "channels_last.<name>" of each weight that lies so. Local."""
+        named = zip(self.names, self._channels_last, strict=True)
+        return {f"{CHANNELS_LAST}{name}": True for name, last in named if last}
+
+    @torch.no_grad()
+    def take_layout(self, counters: Mapping[str, Counter]) -> None:
+        """Lay parameters and gradients as another `layout` has them, with their values. Local.
+
+        Other flat vectors are the caller's to overwrite.
+        """
+        named = zip(self.names, self.shapes, strict=True)
+        wanted = [len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named]
+        if wanted == self._channels_last:
+            return
+        values, gradients = self.views(self.params_P.clone()), self.views(self.grads_P.clone())
+        owned = [self.owns_gradient(p) for p in self.parameters]
+        self._channels_last = wanted
+        self._place(values)
+        for p, gradient, was_owned in zip(self.parameters, gradients, owned, strict=True):
+            self._grad_views[p].copy_(gradient)
+            if was_owned:
+                p.grad = self._grad_views[p]
+
+    def agree_on_layout(self, comm: Communicator, root: int = 0) -> None:
+        """As `take_layout`, of rank `root`'s. Collective."""
+        if any(len(shape) in (4, 5) for shape in self.shapes):
+            self.take_layout(comm.broadcast_json(self.layout, root))
 
     def place_gradients(self, memory_P: Tensor) -> None:
         """Make `memory_P` (P,) the gradient vector, zeroed: memory that others read too. Local."""
@@ -231,16 +264,19 @@ class FlatModel:
         return persistent_buffers(self.module)
 
     def broadcast(self, comm: Communicator, root: int = 0) -> None:
-        """Overwrite every parameter and buffer with those of rank `root`. Collective.
+        """Take every parameter and buffer of rank `root`, and its layout. Collective.
 
         Raises:
             BackendError: as `gpus.require_apart`.
         """
         gpus.require_apart(comm, self._params_P.device)
+        self.agree_on_layout(comm, root)
         others = [p.detach() for p in self.module.parameters() if p not in self._grad_views]
         for tensor in [self.params_P, *others, *self.module.buffers()]:
             flat = tensor.detach().cpu().contiguous().flatten()
             comm.broadcast(flat.view(torch.uint8).numpy(), root)
+            if tensor.is_cpu and tensor.is_contiguous():
+                continue  # it came in place
             try:
                 tensor.copy_(flat.view(tensor.shape))
             except RuntimeError as error:
@@ -250,11 +286,13 @@ class FlatModel:
                 raise ConfigError(f"the buffer {', '.join(names)}: {error}") from error
 
     def state(self) -> State:
-        """As `module_state`, of this model. Local."""
-        return module_state(self.module)
+        """As `module_state`, of this model, and its `layout`. Local."""
+        state = module_state(self.module)
+        return State(state.tensors, state.counters | self.layout)
 
     def load_state(self, state: State) -> None:
-        """As `load_module_state`. Local."""
+        """As `load_module_state`, in the stored layout. Local."""
+        self.take_layout(state.counters)
         load_module_state(self.module, state)
 
 
@@ -331,21 +369,10 @@ def _may_be_misread(parameters: list[nn.Parameter], slices: list[slice]) -> bool
     return any(where.start * itemsize % _ALIGNED for where in slices)
 
 
-def _is_channels_last(tensor: Tensor) -> bool:
-    last = tensor.dim() == 4 and tensor.is_contiguous(memory_format=torch.channels_last)
-    return last and not tensor.is_contiguous()
-
-
-def _images_channels_last(_: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Convolutions take the order of their images, whatever that of their weights is."""
-    order = ChannelsLast()
-    return tuple(order(x) if isinstance(x, Tensor) and x.dim() == 4 else x for x in inputs)
-
-
-def _in_own_storage(view: Tensor) -> Tensor:
+def _in_own_storage(part_N: Tensor) -> Tensor:
     """The same memory, as the second entry and the following ones of a storage."""
-    before = view.as_strided((1 + view.numel(),), (1,), view.storage_offset() - 1)
-    return dlpack.from_dlpack(before)[1:].view(view.shape)
+    before = part_N.as_strided((1 + len(part_N),), (1,), part_N.storage_offset() - 1)
+    return dlpack.from_dlpack(before)[1:]
 
 
 def _storable(tensor: Tensor) -> Tensor:

@@ -153,10 +153,10 @@ class Optimiser(ABC):
         if pieces is None:
             flat = self._flat
             tensors = {
-                f"{vector_name}.{name}": Placed(vector[here].view(shape))
+                f"{vector_name}.{name}": Placed(flat.view(position, vector[here]))
                 for vector_name, vector in self.vectors.items()
-                for name, where, shape in zip(flat.names, flat.slices, flat.shapes, strict=True)
-                for _, here in self._owned(where)
+                for position, name in enumerate(flat.names)
+                for _, here in self._owned(flat.slices[position])
             }
         else:
             tensors = {

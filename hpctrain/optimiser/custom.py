@@ -12,6 +12,7 @@ from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
+from hpctrain.models.layout import lay_like_parameters
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.optimiser.muon import require_hidden_matrices
 from hpctrain.state import Counter, Placed, State
@@ -153,6 +154,7 @@ class TorchOptimiser(Optimiser):
                 self._optimizer.state[known[owner]][key] = value
             else:
                 shared[owner][key] = value if value.dim() else value.item()
+        lay_like_parameters(self._optimizer)
         self._resumed = True
 
     def _shared(self) -> Iterator[tuple[str, dict[Any, Any], dict[Any, Any]]]:

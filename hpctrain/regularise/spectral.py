@@ -33,6 +33,7 @@ from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
+from hpctrain.models.layout import as_matrix
 from hpctrain.regularise.regularisers import Regulariser
 from hpctrain.regularise.table import Spectral
 from hpctrain.state import Placed, State
@@ -65,9 +66,9 @@ class SpectralPenalty(Regulariser):
         gradients = self._flat.views(self._flat.grads_P)
         for (name, w), g in zip(self._named(self._flat.params_P), gradients, strict=True):
             if name in self._u:
-                sigma, v = iterate(w.flatten(1), self._u[name])
+                sigma, v = iterate(as_matrix(w), self._u[name])
                 value, slope = pull_to_one(sigma, k)
-                g.flatten(1).addr_(self._u[name] * (strength * slope), v)
+                as_matrix(g).addr_(self._u[name] * (strength * slope), v)
                 largest = torch.maximum(largest, sigma)
             elif name in self._scales:
                 values, slopes = pull_to_one(w.abs(), k)

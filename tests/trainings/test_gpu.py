@@ -451,6 +451,9 @@ def test_a_model_computes_in_the_order_that_it_was_given(order, monkeypatch):
             "cuda", memory_format=order
         )
         FlatModel(model)
+        for layer in model:
+            assert layer.weight.is_contiguous(memory_format=order)
+            assert layer.weight.grad.stride() == layer.weight.stride()
         assert model(torch.ones(2, 3, 8, 8, device="cuda")).is_contiguous(memory_format=order)
 
 

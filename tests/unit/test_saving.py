@@ -136,13 +136,13 @@ def test_a_folder_that_a_newer_hpctrain_wrote_to_stays_as_it_is(tmp_path, name):
     assert content_of(run) == before
 
 
-@pytest.mark.parametrize("name", ["state.json", "rank-00000.json"])
-def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name):
+@pytest.mark.parametrize(("name", "newer"), [("state.json", 3), ("rank-00000.json", 2)])
+def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name, newer):
     run = tmp_path / "run"
     train(run)
-    rewrite(run / "checkpoints" / "step-00000006", name, lambda content: {**content, "format": 2})
+    rewrite(run / "checkpoints" / "step-00000006", name, lambda was: {**was, "format": newer})
     before = content_of(run)
-    with pytest.raises(NewerFormat, match=rf"{name}: written by .*format 2"):
+    with pytest.raises(NewerFormat, match=rf"{name}: written by .*format {newer}"):
         train(run, resume="auto")
     assert content_of(run) == before
 

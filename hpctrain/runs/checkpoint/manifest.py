@@ -36,6 +36,9 @@ log = logging.getLogger(__name__)
 FORMAT = "hpctrain-checkpoint"
 VERSION = 1
 """Of all files of a checkpoint; what it says is looked at before anything else is checked."""
+LAID_OUT = 2
+"""Of `state.json` alone, where weights lie channels-last in flat vectors (`state.CHANNELS_LAST`):
+a reader of version 1 would take those vectors for others."""
 MANIFEST = "manifest.json"
 STATE = "state.json"
 REPLICATED = "replicated.safetensors"

@@ -12,7 +12,7 @@ import torch
 from safetensors import safe_open
 
 from hpctrain.errors import ConfigError, DataError, require_format
-from hpctrain.runs.checkpoint.manifest import REPLICATED, STATE, VERSION, rank_name
+from hpctrain.runs.checkpoint.manifest import LAID_OUT, REPLICATED, STATE, VERSION, rank_name
 from hpctrain.runs.checkpoint.snapshot import decode
 from hpctrain.runs.waiting import told
 from hpctrain.state import (
@@ -348,7 +348,7 @@ def _combined(
 
 def _content(path: Path) -> dict[str, Any]:
     content: dict[str, Any] = json.loads(path.read_bytes())
-    require_format(content.get("format"), VERSION, path)
+    require_format(content.get("format"), LAID_OUT if path.name == STATE else VERSION, path)
     return content
 
 

@@ -12,8 +12,15 @@ import torch
 from safetensors.torch import save_file
 
 from hpctrain.runs.checkpoint.durable import sync_file, write_durably
-from hpctrain.runs.checkpoint.manifest import REPLICATED, STATE, VERSION, fingerprint, rank_name
-from hpctrain.state import Counter, Placed, State
+from hpctrain.runs.checkpoint.manifest import (
+    LAID_OUT,
+    REPLICATED,
+    STATE,
+    VERSION,
+    fingerprint,
+    rank_name,
+)
+from hpctrain.state import CHANNELS_LAST, Counter, Placed, State
 
 _SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int32, torch.int64)
 
@@ -179,7 +186,9 @@ def _state_json(snapshot: Snapshot) -> bytes:
     for key, entry in snapshot.table.items():
         part, name = key.split("/", 1)
         parts[part]["tensors"][name] = _as_json(entry)
-    content = {"format": VERSION, "step": snapshot.step, "size": snapshot.size, "parts": parts}
+    names = (name for counters in snapshot.counters.values() for name in counters)
+    version = LAID_OUT if any(name.startswith(CHANNELS_LAST) for name in names) else VERSION
+    content = {"format": version, "step": snapshot.step, "size": snapshot.size, "parts": parts}
     return json.dumps(content, indent=1, allow_nan=False).encode()
 
 

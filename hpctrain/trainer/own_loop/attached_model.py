@@ -22,6 +22,7 @@ from hpctrain.state import State
 from hpctrain.table import WatchdogConfig
 from hpctrain.trainer.own_loop.held_back import by_parameter, take_over
 from hpctrain.trainer.own_loop.outside import entries, mean_gradient, mean_rows
+from hpctrain.trainer.own_loop.together import follow_layout
 from hpctrain.trainer.own_loop.values import checksum, same_optimizer
 from hpctrain.transport.communicator import Communicator, Handle, Ledger
 from hpctrain.transport.dense_reducer import make_reducer
@@ -114,6 +115,7 @@ class AttachedModel:
         self._nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
         self.watch(module.parameters())
         self._build([p for p in self.parameters if p.requires_grad])
+        self._hooks += follow_layout(optimizer)
 
     @torch.enable_grad()
     def watch(self, parameters: Iterable[nn.Parameter]) -> None:
@@ -276,7 +278,9 @@ class AttachedModel:
 
     def states(self, name: str) -> dict[str, State]:
         """Local. What a checkpoint holds of this model."""
-        return {f"model.{name}": module_state(self.given), f"exchange.{name}": self._owed()}
+        model = module_state(self.given)
+        model.counters |= self.flat.layout
+        return {f"model.{name}": model, f"exchange.{name}": self._owed()}
 
     def load_states(self, name: str, parts: dict[str, State]) -> None:
         """Local. Take them back.
@@ -284,6 +288,7 @@ class AttachedModel:
         Raises:
             ConfigError: they are of another model or exchange.
         """
+        self.flat.take_layout(parts[f"model.{name}"].counters)
         load_module_state(self.given, parts[f"model.{name}"])
         self._owe(parts[f"exchange.{name}"])
         self.arm()
@@ -316,6 +321,7 @@ class AttachedModel:
         }
         real = [p for p in held if not p.is_complex() and p not in self._sparse]
         self.flat = FlatModel(self.module, config.comes_last, real)
+        self.flat.agree_on_layout(self._own_comm)
         for parameter in self.flat.parameters:
             parameter.grad = None
         reducers = partial(

@@ -18,7 +18,7 @@ from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.model import Model
 from hpctrain.trainer.own_loop.passes import At
 from hpctrain.trainer.own_loop.this_rank import all_ranks
-from hpctrain.trainer.own_loop.values import from_root, mean_over, sum_over
+from hpctrain.trainer.own_loop.values import from_root, give_state, mean_over, sum_over
 from hpctrain.transport.abort import AbortGuard, exit_code_of
 from hpctrain.transport.communicator import Communicator
 
@@ -88,7 +88,7 @@ class Door:
             return from_root(self._comm, value, "the value")
         state = from_root(self._comm, value.state_dict(), type(value).__name__)
         if self.rank != 0:
-            value.load_state_dict(state)
+            give_state(value, state)
         return value
 
     def track(

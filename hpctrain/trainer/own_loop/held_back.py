@@ -31,8 +31,10 @@ def by_parameter(
 
 def take_over(exchange: Exchange, flat: FlatModel, waiting: Mapping[nn.Parameter, Tensor]) -> None:
     """Local. Hold back what another exchange did, each party an equal part of it."""
-    parts = [waiting.get(p, torch.zeros(p.shape, device="cpu")).flatten() for p in flat.parameters]
-    total_P, state = torch.cat(parts), exchange.state()
+    total_P, state = torch.zeros(flat.n_params, device="cpu"), exchange.state()
+    for parameter, view in zip(flat.parameters, flat.views(total_P), strict=True):
+        if parameter in waiting:
+            view.copy_(waiting[parameter])
     for name, placed in state.tensors.items():
         if placed.pieces:
             spans = placed.pieces.spans

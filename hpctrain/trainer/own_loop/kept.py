@@ -11,7 +11,7 @@ from torch import nn
 from hpctrain.models.spread import is_spread, part_of, spread_like
 from hpctrain.state import Placed, State
 from hpctrain.trainer.own_loop.nested import pack, spread_shapes, unpack
-from hpctrain.trainer.own_loop.values import checksum, fingerprint
+from hpctrain.trainer.own_loop.values import checksum, fingerprint, give_state
 from hpctrain.transport.communicator import Communicator
 
 _SMALL_BYTES = 1 << 20
@@ -90,7 +90,7 @@ class Kept:
         for at, shape in spread_shapes(text).items():
             whole = self._like[shape]
             placed[at] = spread_like(whole, placed[at].to(whole.device))
-        self._kept.load_state_dict(unpack(text, placed))
+        give_state(self._kept, unpack(text, placed))
 
 
 def _own(

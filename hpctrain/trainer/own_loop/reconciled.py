@@ -40,7 +40,7 @@ from hpctrain.trainer.own_loop.door import Door, ranks_for
 from hpctrain.trainer.own_loop.model import Model
 from hpctrain.trainer.own_loop.passes import At
 from hpctrain.trainer.own_loop.sharded_model import LocalParts, over_ranks
-from hpctrain.trainer.own_loop.together import each, together
+from hpctrain.trainer.own_loop.together import each, follow_layout, together
 from hpctrain.trainer.own_loop.uneven import StepsWatch
 from hpctrain.trainer.own_loop.values import same_optimizer, summed
 from hpctrain.transport.communicator import Communicator
@@ -145,6 +145,7 @@ class Reconciled(Door, Model):
             self._optimizers[-1].register_step_post_hook(self._after),
             register_optimizer_step_pre_hook(self._before_any),
             register_optimizer_step_post_hook(self._after_any),
+            *follow_layout(optimizer),
         ]
         self._steps_of_others = 0
         """Steps that other optimizers of the model made since this one's last."""
@@ -162,9 +163,12 @@ class Reconciled(Door, Model):
         rules.counters["own_loop.step"] = self._step
         if self._parts.held:
             rules = by_slot(rules, self._inside.rank)
-        return super().states(name) | {f"sync.{name}": rules}
+        parts = super().states(name)
+        parts[f"model.{name}"].counters |= self._flat.layout
+        return parts | {f"sync.{name}": rules}
 
     def load_states(self, name: str, parts: dict[str, State]) -> None:
+        self._flat.take_layout(parts[f"model.{name}"].counters)
         super().load_states(name, parts)
         rules = parts[f"sync.{name}"]
         if self._parts.held:

@@ -6,8 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from hpctrain.errors import UsageError
+from hpctrain.models.layout import lay_like_parameters
 
 
 class Together(torch.optim.Optimizer):
@@ -61,3 +63,13 @@ def together(
 def each(optimizer: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer, ...]:
     """The optimizers that one stands for; else itself. Local."""
     return optimizer.members if isinstance(optimizer, Together) else (optimizer,)
+
+
+def follow_layout(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
+    """Local. `lay_like_parameters` now and after each `load_state_dict`; returns those hooks.
+
+    For parameters in a flat vector, which may lie otherwise than when the script saved its state.
+    """
+    for one in each(optimizer):
+        lay_like_parameters(one)
+    return [one.register_load_state_dict_post_hook(lay_like_parameters) for one in each(optimizer)]

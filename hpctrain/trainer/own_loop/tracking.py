@@ -29,6 +29,7 @@ from hpctrain.errors import (
     UsageError,
     say,
 )
+from hpctrain.models.layout import lay_like_parameters
 from hpctrain.models.spread import is_spread, slot_of
 from hpctrain.runs import environment
 from hpctrain.runs.checkpoint import restore
@@ -406,6 +407,8 @@ class Tracking:
             self._kept[name].load_state(parts[name])
         for number, model in enumerate(self._models):
             model.load_states(str(number), parts)
+        for optimizer in self._optimizers:  # only now do the parameters lie as they will
+            lay_like_parameters(optimizer)
         self._random.continue_from(parts["random"], self.samples)
 
     def _load_first(self, checkpoint: Path, parts: dict[str, State]) -> None:

@@ -13,7 +13,9 @@ import torch
 from torch import Tensor
 
 from hpctrain.errors import UsageError
+from hpctrain.models.layout import lay_like_parameters
 from hpctrain.trainer.own_loop.nested import pack, unpack
+from hpctrain.trainer.own_loop.together import each
 from hpctrain.transport.communicator import Communicator
 
 
@@ -144,4 +146,12 @@ def same_optimizer(comm: Communicator, optimizer: torch.optim.Optimizer, root: i
         return
     state = from_root(comm, optimizer.state_dict(), "the optimizer's state", root)
     if comm.rank != root:
-        optimizer.load_state_dict(state)
+        give_state(optimizer, state)
+
+
+def give_state(holder: Any, state: Any) -> None:
+    """Local. `load_state_dict` of what came from a file or another rank, and so has no strides."""
+    holder.load_state_dict(state)
+    if isinstance(holder, torch.optim.Optimizer):
+        for optimizer in each(holder):
+            lay_like_parameters(optimizer)
