@@ -29,6 +29,7 @@ from torch.utils import dlpack
 
 from hpctrain.errors import ConfigError
 from hpctrain.models import norms
+from hpctrain.models.alike import require_alike
 from hpctrain.models.layout import is_channels_last, shaped
 from hpctrain.models.spread import is_spread, local_part, part_of
 from hpctrain.state import CHANNELS_LAST, Counter, Placed, State, plain_name
@@ -171,7 +172,12 @@ class FlatModel:
                 p.grad = self._grad_views[p]
 
     def agree_on_layout(self, comm: Communicator, root: int = 0) -> None:
-        """As `take_layout`, of rank `root`'s. Collective."""
+        """As `take_layout`, of rank `root`'s. Collective.
+
+        Raises:
+            ConfigError: on all ranks, where their vectors hold different parameters.
+        """
+        require_alike(comm, zip(self.names, self.parameters, strict=True), "trainable parameters")
         if any(len(shape) in (4, 5) for shape in self.shapes):
             self.take_layout(comm.broadcast_json(self.layout, root))
 
@@ -268,22 +274,26 @@ class FlatModel:
 
         Raises:
             BackendError: as `gpus.require_apart`.
+            ConfigError: on all ranks, where their models differ.
         """
         gpus.require_apart(comm, self._params_P.device)
         self.agree_on_layout(comm, root)
-        others = [p.detach() for p in self.module.parameters() if p not in self._grad_views]
-        for tensor in [self.params_P, *others, *self.module.buffers()]:
-            flat = tensor.detach().cpu().contiguous().flatten()
+        others = [(n, p) for n, p in self.module.named_parameters() if p not in self._grad_views]
+        others_and_buffers = [*others, *self.module.named_buffers()]
+        require_alike(comm, others_and_buffers, "other parameters or buffers")
+        for name, given in [("", self.params_P), *others_and_buffers]:
+            tensor = given.detach()
+            flat = tensor.cpu().contiguous().flatten()
             comm.broadcast(flat.view(torch.uint8).numpy(), root)
             if tensor.is_cpu and tensor.is_contiguous():
                 continue  # it came in place
             try:
                 tensor.copy_(flat.view(tensor.shape))
             except RuntimeError as error:
-                names = [n for n, buffer in self.module.named_buffers() if buffer is tensor]
-                if not names or isinstance(error, torch.cuda.OutOfMemoryError):
+                if not name or isinstance(error, torch.cuda.OutOfMemoryError):
                     raise
-                raise ConfigError(f"the buffer {', '.join(names)}: {error}") from error
+                kind = "parameter" if isinstance(given, nn.Parameter) else "buffer"
+                raise ConfigError(f"the {kind} {name}: {error}") from error
 
     def state(self) -> State:
         """As `module_state`, of this model, and its `layout`. Local."""

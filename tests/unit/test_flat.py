@@ -263,19 +263,6 @@ def test_a_state_of_another_model_is_refused():
         FlatModel(nn.Sequential(*small(), nn.Linear(2, 2))).load_state(stored)
 
 
-class RootSays:
-    """A rank whose root's buffers are all ones (as bytes) and arrive in call order."""
-
-    size = 1
-
-    def __init__(self, source):
-        self.messages = iter(source)
-
-    def broadcast(self, buffer, root):
-        assert root == 0
-        buffer[:] = next(self.messages)
-
-
 def test_a_buffer_whose_entries_share_memory_is_named():
     model = nn.Linear(2, 1)
     model.register_buffer("scale", torch.ones(1).expand(3))
@@ -285,13 +272,40 @@ def test_a_buffer_whose_entries_share_memory_is_named():
 
 def test_broadcast_takes_every_parameter_and_buffer():
     source, target = trained(0), trained(1)
-    tensors = [source.params_P, *source.module.buffers()]
-    messages = [t.flatten().view(torch.uint8).numpy() for t in tensors]
-    target.broadcast(RootSays(messages))
+    run_threads(2, lambda comm: (source, target)[comm.rank].broadcast(comm))
+    assert torch.equal(source.params_P, trained(0).params_P)
     assert np.array_equal(source.params_P.numpy(), target.params_P.numpy())
     for mine, its in zip(target.module.buffers(), source.module.buffers(), strict=True):
         assert torch.equal(mine, its)
     assert is_one_vector(target)
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (
+            lambda model: model.append(nn.Linear(2, 7)),
+            r'trainable parameters: rank 0 has no more where rank 2 has "1.weight" \(7, 2\)',
+        ),
+        (
+            lambda model: model[0].weight.requires_grad_(False),
+            r'rank 0 has "0.weight" \(2, 3\) torch.float32 where rank 2 has "0.bias" \(2,\)',
+        ),
+        (
+            lambda model: model.register_buffer("seen", torch.zeros(4)),
+            r'or buffers: rank 0 has no more where rank 2 has "seen" \(4,\)',
+        ),
+    ],
+)
+def test_models_that_differ_between_ranks_are_refused_on_all(change, said):
+    def rank_program(comm):
+        model = nn.Sequential(nn.Linear(3, 2))
+        if comm.rank == 2:
+            change(model)
+        with pytest.raises(ConfigError, match=said):
+            FlatModel(model).broadcast(comm)
+
+    run_threads(3, rank_program)
 
 
 def test_parameters_with_memory_of_their_own_come_back():

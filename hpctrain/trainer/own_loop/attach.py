@@ -70,6 +70,7 @@ def attach(
 
     Raises:
         UsageError: the optimiser holds parameters that the model does not have.
+        ConfigError: the ranks' models differ in shapes, or in what is frozen.
         BackendError: the launcher or the exchange's backend does not fit.
     """
     comm = ranks_for(comm)
