@@ -23,6 +23,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils import dlpack
@@ -152,14 +153,16 @@ class FlatModel:
         named = zip(self.names, self._channels_last, strict=True)
         return {f"{CHANNELS_LAST}{name}": True for name, last in named if last}
 
-    @torch.no_grad()
     def take_layout(self, counters: Mapping[str, Counter]) -> None:
         """Lay parameters and gradients as another `layout` has them, with their values. Local.
 
         Other flat vectors are the caller's to overwrite.
         """
         named = zip(self.names, self.shapes, strict=True)
-        wanted = [len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named]
+        self._lay([len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named])
+
+    @torch.no_grad()
+    def _lay(self, wanted: list[bool]) -> None:
         if wanted == self._channels_last:
             return
         values, gradients = self.views(self.params_P.clone()), self.views(self.grads_P.clone())
@@ -178,8 +181,9 @@ class FlatModel:
             ConfigError: on all ranks, where their vectors hold different parameters.
         """
         require_alike(comm, zip(self.names, self.parameters, strict=True), "trainable parameters")
-        if any(len(shape) in (4, 5) for shape in self.shapes):
-            self.take_layout(comm.broadcast_json(self.layout, root))
+        wanted = np.array(self._channels_last, np.uint8)
+        comm.broadcast(wanted, root)
+        self._lay(wanted.astype(bool).tolist())
 
     def place_gradients(self, memory_P: Tensor) -> None:
         """Make `memory_P` (P,) the gradient vector, zeroed: memory that others read too. Local."""

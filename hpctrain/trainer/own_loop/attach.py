@@ -17,7 +17,6 @@ from torch.utils.data import DataLoader
 from hpctrain.errors import UsageError, say
 from hpctrain.exchange import Auto, Dense, ExchangeConfig
 from hpctrain.models.spread import is_spread
-from hpctrain.models.synced_norm import sync_batch_norms
 from hpctrain.trainer.cores import find_cores
 from hpctrain.trainer.own_loop.apart import EqualSteps
 from hpctrain.trainer.own_loop.attached import Attached
@@ -107,6 +106,8 @@ def attach(
     passes.models.append(attached)
     found = Attached(comm, passes, attached)
     if sync_batchnorm:
+        from hpctrain.models.synced_norm import sync_batch_norms
+
         found.undo.callback(sync_batch_norms(model, comm.duplicate(), passes))
     if comm.size > 1:
         for one in each(optimizer):

@@ -28,7 +28,6 @@ from torch.utils.data import (
 
 from hpctrain.data.seeding import Purpose, sample_bits
 from hpctrain.errors import UsageError
-from hpctrain.models.synced_norm import sync_batch_norms
 from hpctrain.state import shard_bounds
 from hpctrain.trainer.own_loop.normalising import SampleCount, normalised_model
 from hpctrain.trainer.own_loop.order import in_blocks
@@ -113,6 +112,8 @@ class SharedLoader(TrackedLoader):
 
         The layers see the whole batch while each rank has its part: all get what one process gets.
         """
+        from hpctrain.models.synced_norm import sync_batch_norms
+
         before, samples = self._factor, SampleCount()
         undo = sync_batch_norms(model, self._comm, samples)
         try:
