@@ -1,14 +1,16 @@
 """Chooses by measured time in how many bits gradients travel: `exchange.wire_dtype = "auto"`.
 
-    try:    one step in each format, `_ROUNDS` times; what takes twice as long as the fastest is
-            tried once. The median counts, of the slowest rank
+    try:    one step in each format, at most `_ROUNDS` times. The lower median counts, of the
+            slowest rank. A format is left out when its steps after the first have cost a whole
+            step more than the fastest's: what takes twice as long is tried twice, a near one often
     choose: of the formats that are at most `_SLOWER` times slower than the fastest, the one with
             most bits
     again:  when what the slower formats took is `_SHARE` of the time since
 
 A step is timed from the first bucket of one backward pass to that of the next, so what hides behind
-computing costs nothing. All formats share one residual, so a change loses nothing. Choices follow
-from seconds and are not repeatable; a resumed run goes on with its own.
+computing costs nothing. It may hold an evaluation or a save, so one step alone decides nothing. All
+formats share one residual, so a change loses nothing. Choices follow from seconds and are not
+repeatable; a resumed run goes on with its own.
 """
 
 from __future__ import annotations
@@ -16,14 +18,14 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Generator, Sequence
+from statistics import median_low
 
 import numpy as np
 
 from hpctrain.transport.communicator import Communicator
 
 _SETTLING_STEPS = 5
-_ROUNDS = 5
-_CLEAR = 2.0
+_ROUNDS = 20
 _SLOWER = 1.02
 """More bits are worth so much time: with 4 a small `gpt` needed as many steps, known to within 3 %,
 and one four times as large 5 % more, with one seed."""
@@ -72,17 +74,24 @@ class WireChoice:
         while True:
             for _ in range(wait):
                 yield self.chosen
-            left, lost_s = self._formats, 0.0
-            found: dict[int, list[float]] = {bits: [] for bits in left}
-            for _ in range(_ROUNDS):
-                for bits in left:
-                    found[bits].append((yield bits))
-                seconds = np.array([np.median(found[bits]) for bits in left])
-                self._comm.allreduce(seconds, "max")
-                fastest_s = float(seconds.min())
-                lost_s += float((seconds - fastest_s).sum())
-                near = zip(left, seconds, strict=True)
-                left = tuple(bits for bits, step_s in near if step_s < _CLEAR * fastest_s)
-            near = zip(left, seconds[seconds < _CLEAR * fastest_s], strict=True)
-            self.chosen = next(bits for bits, step_s in near if step_s <= _SLOWER * fastest_s)
+            seconds, steps = yield from self._try()
+            fastest_s = min(seconds.values())
+            self.chosen = next(bits for bits in seconds if seconds[bits] <= _SLOWER * fastest_s)
+            lost_s = sum(steps[bits] * (seconds[bits] - fastest_s) for bits in seconds)
             wait = max(_LEAST_STEPS, math.ceil(lost_s / fastest_s / _SHARE))
+
+    def _try(self) -> Generator[int, float, tuple[dict[int, float], dict[int, int]]]:
+        """As `_run`, for one trial. Returns, by format, the seconds of a step and its steps."""
+        left, seconds = self._formats, dict.fromkeys(self._formats, 0.0)
+        found: dict[int, list[float]] = {bits: [] for bits in left}
+        for done in range(_ROUNDS):
+            for bits in left:
+                found[bits].append((yield bits))
+            medians = np.array([median_low(found[bits]) for bits in left])
+            self._comm.allreduce(medians, "max")
+            seconds.update(zip(left, medians.tolist(), strict=True))
+            fastest_s = medians.min()
+            left = tuple(bits for bits in left if done * (seconds[bits] - fastest_s) < fastest_s)
+            if len(left) == 1:
+                break
+        return seconds, {bits: len(found[bits]) for bits in found}

@@ -1,5 +1,6 @@
 """In how many bits gradients travel, by the seconds of steps."""
 
+import numpy as np
 import pytest
 import torch
 from contract.rig import Rig, Row
@@ -19,7 +20,7 @@ from tests.golden_run import MLP
 AUTO = {"kind": "auto"}
 
 
-def bits_of_steps(seconds, steps, begun_with=0):
+def bits_of_steps(seconds, steps, begun_with=0, extra_s=lambda step: 0.0):
     """Of two ranks; `seconds` of a step by its bits, on the slower one."""
 
     def program(comm):
@@ -27,9 +28,9 @@ def bits_of_steps(seconds, steps, begun_with=0):
         choice = WireChoice((16, 4, 2), comm, lambda: now[0])
         if begun_with:
             choice.go_on_with(begun_with)
-        for _ in range(steps):
+        for step in range(steps):
             found.append(choice.next())
-            now[0] += seconds[found[-1]] * (1.0 if comm.rank else 0.5)
+            now[0] += seconds[found[-1]] * (1.0 if comm.rank else 0.5) + extra_s(step)
         return found, choice.chosen
 
     one, other = run_threads(2, program)
@@ -48,16 +49,32 @@ def bits_of_steps(seconds, steps, begun_with=0):
     ],
 )
 def test_most_bits_that_cost_no_time(seconds, chosen):
-    found, kept = bits_of_steps(seconds, 40)
+    found, kept = bits_of_steps(seconds, 100)
     assert kept == chosen
-    assert set(found[20:]) == {chosen}
+    assert set(found[65:]) == {chosen}
 
 
-def test_what_is_twice_as_slow_is_tried_once_and_seldom_again():
-    found, _ = bits_of_steps({16: 9.0, 4: 1.0, 2: 1.0}, 700)
-    assert found.count(16) == 6  # five to settle
-    found, _ = bits_of_steps({16: 9.0, 4: 1.0, 2: 1.0}, 1000)
-    assert found.count(16) == 7
+def test_what_is_twice_as_slow_is_tried_twice_and_seldom_again():
+    found, _ = bits_of_steps({16: 9.0, 4: 1.0, 2: 1.0}, 1600)
+    assert found.count(16) == 7  # five to settle
+    found, _ = bits_of_steps({16: 9.0, 4: 1.0, 2: 1.0}, 1700)
+    assert found.count(16) == 9
+
+
+@pytest.mark.parametrize("long", [*range(5, 12), *range(610, 618)])
+def test_an_evaluation_in_a_step_of_a_trial_changes_nothing(long):
+    seconds = {16: 3.0, 4: 1.0, 2: 2.0}
+    plain, _ = bits_of_steps(seconds, 1300)
+    assert 16 in plain[610:618]  # the second trial
+    assert bits_of_steps(seconds, 1300, extra_s=lambda step: 100.0 * (step == long)) == (plain, 4)
+
+
+def test_a_sixth_is_told_from_noise_of_as_much():
+    def chosen(seed):
+        noise = np.random.default_rng(seed).exponential(0.17, 70)
+        return bits_of_steps({16: 1.17, 4: 1.0, 2: 9.0}, 70, extra_s=noise.__getitem__)[1]
+
+    assert {chosen(seed) for seed in range(40)} == {4}
 
 
 def test_a_resumed_run_goes_on_with_its_own():

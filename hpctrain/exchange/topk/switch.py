@@ -1,10 +1,12 @@
 """Chooses per bucket between the sparse exchange and the dense sum, by what they take.
 
-    measure: each form in turn, buckets one after another, `_PROBES` steps (one is enough where they
-             differ by a factor of 2); the slowest rank counts
+    measure: each form in turn, buckets one after another, `_PROBES` steps (two are enough where
+             they differ by a factor of 2); the slowest rank counts, and the lower median
     choose:  the faster form; the one in use must be slower by `hysteresis` to be given up
     retry:   when the steps since have taken so long that one step of each form is at most
-             `retry_share` of that time
+             `retry_share` of that time; twice before a form is given up
+
+A rank that comes late lengthens the exchange of all, so one step alone changes nothing.
 
 Both forms keep the same residuals, so a switch loses nothing: a dense step sends what had waited.
 Choices follow from seconds and are not repeatable; `density` in metrics.jsonl records them.
@@ -96,22 +98,30 @@ class Switch:
     def _is_enough(self) -> bool:
         if self._chosen or len(self._found[self._trial]) == _PROBES:
             return True
-        if self._trial == _SPARSE:
+        if len(self._found[_WHOLE]) < 2:
             return False
-        sparse_s, whole_s = (np.median(found, axis=0).sum() for found in self._found)
+        sparse_s, whole_s = (seconds.sum() for seconds in self._seconds())
         return bool(max(sparse_s, whole_s) > _CLEAR * min(sparse_s, whole_s))
+
+    def _seconds(self) -> list[np.ndarray]:
+        """Of each form, by bucket."""
+        return [np.quantile(found, 0.5, axis=0, method="lower") for found in self._found]
 
     def _try(self, form: int) -> None:
         self._trial, self.measures = form, True
         self.whole = [form == _WHOLE] * len(self.whole)
 
     def _choose(self) -> None:
-        sparse, whole = (np.median(found, axis=0) for found in self._found)
-        for bucket, kept in enumerate(self._kept):
-            favour = (self._hysteresis if kept else 1 / self._hysteresis) if self._chosen else 1.0
-            self._kept[bucket] = bool(whole[bucket] < favour * sparse[bucket])
-        self.whole = list(self._kept)
+        sparse, whole = self._seconds()
+        hysteresis = self._hysteresis if self._chosen else 1.0
+        favour = np.where(self._kept, hysteresis, 1 / hysteresis)
+        faster = (whole < favour * sparse).tolist()
+        rounds = len(self._found[_WHOLE]) if self._chosen else 1
+        if self._chosen and rounds == 1 and faster != self._kept:
+            self._try(_SPARSE)
+            return
+        self._kept, self.whole = faster, list(faster)
         self._chosen, self.measures = True, False
-        # A trial costs at most a step of either form; compute time makes its share smaller.
-        trial_s = float(sparse.sum() + whole.sum())
+        # A round costs at most a step of either form; compute time makes its share smaller.
+        trial_s = rounds * float(sparse.sum() + whole.sum())
         self._wait = math.ceil(trial_s / float(np.minimum(sparse, whole).sum()) / self._retry_share)
