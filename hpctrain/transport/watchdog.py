@@ -2,9 +2,7 @@
 
 A thread on every rank tells rank 0 now and then where its main thread stands; rank 0 compares and
 speaks once per stall. Rank 0 answers everybody, so a rank that stands still and hears nothing from
-rank 0 speaks for itself. A rank's place is taken from its Python stack: whoever has a module of
-`_COMMUNICATING` on it waits for other ranks. Hooks of a backward pass on a GPU run in a thread of
-torch's own, for which the main one waits.
+rank 0 speaks for itself. A rank's place is taken from its Python stack (`stacks.py`).
 
 Before its first step a rank reads, compiles and connects. That may take hours without a `beat`, so
 there a rank moves as long as it reads or computes at all (`activity.py`).
@@ -13,36 +11,32 @@ there a rank moves as long as it reads or computes at all (`activity.py`).
 from __future__ import annotations
 
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
-from types import FrameType
+from weakref import WeakSet
 
 import numpy as np
 
 from hpctrain.errors import EXIT_INTERNAL
 from hpctrain.transport.activity import Activity
 from hpctrain.transport.communicator import Communicator, Ledger, Mailbox
+from hpctrain.transport.stacks import locate
 from hpctrain.transport.stall import SILENT_BEATS, LastReport, RankPosition, Stall, classify
 
 _GOODBYE = b"bye"
 _GOODBYE_PATIENCE_S = 2.0
 _ABORT_S = 30.0
 """After so long this rank ends by itself: the log that is to be closed may lie where all hangs."""
-_COMMUNICATING = (
-    "hpctrain.transport.",
-    "hpctrain.exchange.topk.pipeline",
-    "horovod.",
-    "torch.distributed.distributed_c10d",
-)
-"""What a main thread waits in for other ranks; top-k's pipeline has a thread that communicates."""
-_BACKWARD = "torch.autograd.graph"
-"""From where a backward pass is called."""
-_LOCAL = "hpctrain.transport.private_folder"
-"""Waits for a disk alone."""
-_NOT_TELLING = frozenset(sys.stdlib_module_names - {"__main__"} | {"torch", "numpy"})
+_JOIN_S = 5.0
+"""Longest wait for the thread, which may be blocked in a report or in the abort."""
+_ACTIVE: WeakSet[Watchdog] = WeakSet()
+
+
+def silence_all() -> None:
+    """End the threads of all watchdogs, which must not use MPI after MPI_Finalize. Local."""
+    for watchdog in list(_ACTIVE):
+        watchdog.silence()
 
 
 class Watchdog:
@@ -110,6 +104,7 @@ class Watchdog:
             self._mailbox: Mailbox = duplicate.mailbox()
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
         self._thread.start()
+        _ACTIVE.add(self)
 
     def judge_by(self, warn_s: float, abort_s: float | None) -> None:
         """Local. Other limits from here on."""
@@ -139,15 +134,16 @@ class Watchdog:
         """
         if self._thread is not None:
             silent = self._stop.is_set()
-            self._stop.set()
-            self._thread.join()
+            self.silence()
             self._thread = None
             if not silent:
                 self._say_goodbye()
 
     def silence(self) -> None:
-        """Local. Say nothing more; for ranks that leave because of an exception, or are alone."""
+        """End the thread without waiting for other ranks, as after an exception. Local."""
         self._stop.set()
+        if self._thread is not None and self._thread is not threading.current_thread():
+            self._thread.join(_JOIN_S)
 
     def _watch(self) -> None:
         looked_s = time.monotonic()
@@ -222,7 +218,7 @@ class Watchdog:
 
     def _place(self) -> RankPosition:
         step, phase = self._step, self._phase
-        waits, at = standing(self._main)
+        waits, at = locate(self._main)
         waits = waits and self._comm.size > 1
         if step < 0:
             phase = self._doing()
@@ -264,51 +260,3 @@ class Watchdog:
         while not self._departed.issuperset(partners) and time.monotonic() < deadline_s:
             self._receive()
             time.sleep(0.001)
-
-
-def standing(main: int) -> tuple[bool, str]:
-    """As `stack_of`, of a thread and those that torch has started for its backward pass. Local."""
-    found = stack_of(main)
-    if found[0] or not _inside(sys._current_frames().get(main), _BACKWARD):
-        return found
-    pythons = {thread.ident for thread in threading.enumerate() if not _is_foreign(thread)}
-    others = (stack_of(ident) for ident in sys._current_frames() if ident not in pythons)
-    return next((other for other in others if other[0]), found)
-
-
-def _is_foreign(thread: threading.Thread) -> bool:
-    """Whether Python knows it only because it has run some."""
-    return isinstance(thread, threading._DummyThread)
-
-
-def _inside(frame: FrameType | None, module: str) -> bool:
-    while frame is not None:
-        if frame.f_globals.get("__name__") == module:
-            return True
-        frame = frame.f_back
-    return False
-
-
-def stack_of(thread: int) -> tuple[bool, str]:
-    """Whether a thread is inside a communication call, and where it is. Local.
-
-    Args:
-        thread: `threading.get_ident()` of the thread.
-
-    Returns:
-        (waits, at): `at` is file:line and function, of the caller of the communication or else of
-        the innermost frame outside the standard library and torch.
-    """
-    waits = False
-    at: FrameType | None = None
-    frame = sys._current_frames().get(thread)
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__", ""))
-        if module.startswith(_COMMUNICATING) and module != _LOCAL:
-            waits, at = True, None
-        elif at is None and module.partition(".")[0] not in _NOT_TELLING:
-            at = frame
-        frame = frame.f_back
-    if at is None:
-        return waits, "?"
-    return waits, f"{Path(at.f_code.co_filename).name}:{at.f_lineno} {at.f_code.co_name}"

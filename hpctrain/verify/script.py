@@ -11,6 +11,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from hpctrain.transport.stacks import thread_stacks
 from hpctrain.verify.hooks import install
 from hpctrain.verify.record import CannotFollow, ScriptRecorder
 from hpctrain.verify.trace import script_line
@@ -73,6 +74,6 @@ def leave(code: int = 0) -> None:
 def _watch(seen: ScriptRecorder, end: Callable[[], None], limit_s: float) -> None:
     while time.monotonic() - seen.moved_s < limit_s:
         time.sleep(0.5)
-    frame = sys._current_frames()[threading.main_thread().ident or 0]
+    frame = thread_stacks()[threading.main_thread().ident or 0][0]
     seen.trace.error = f"it has stood still for {limit_s:g} s at {script_line(frame)}"
     end()

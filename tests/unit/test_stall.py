@@ -6,9 +6,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.stacks import locate
 from hpctrain.transport.stall import LastReport, RankPosition, Stall, classify
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.watchdog import Watchdog, stack_of
+from hpctrain.transport.watchdog import Watchdog
 
 WAITS = RankPosition(
     step=12, phase="exchange", bucket=1, idle_s=64.0, waits=True, at="train.py:9 step"
@@ -139,7 +140,7 @@ def test_places_survive_the_mailbox() -> None:
 
 
 def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool, str]:
-    """What `stack_of` says of a thread in `wait`, once it is there."""
+    """What `locate` says of a thread in `wait`, once it is there."""
     release = threading.Event()
 
     def step_of_the_loop() -> None:
@@ -150,7 +151,7 @@ def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool
     try:
         for _ in range(5000):
             assert thread.ident is not None
-            seen = stack_of(thread.ident)
+            seen = locate(thread.ident)
             if seen[1].endswith("step_of_the_loop"):
                 return seen
             time.sleep(0.001)
@@ -167,7 +168,7 @@ def test_the_stack_tells_who_communicates() -> None:
     waits, at = stack_while_waiting(transport["wait"])  # type: ignore[arg-type]
     assert waits
     assert at.startswith("test_stall.py:")
-    assert stack_of(-1) == (False, "?")
+    assert locate(-1) == (False, "?")
 
 
 def test_no_watchdog_where_threads_may_not_communicate() -> None:

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from hpctrain.exchange.topk.pipeline import BucketPipeline
 from hpctrain.transport import private_folder
-from hpctrain.transport.watchdog import stack_of, standing
+from hpctrain.transport.stacks import locate
 
 
 class Missing:
@@ -44,7 +44,7 @@ def test_a_rank_that_waits_for_a_disk_waits_for_no_other():
     thread = threading.Thread(target=disk["look"], args=[there, answer])
     thread.start()
     there.wait()
-    waits, _ = stack_of(thread.ident)
+    waits, _ = locate(thread.ident)
     answer.set()
     thread.join()
     assert not waits
@@ -59,7 +59,7 @@ def test_a_rank_whose_gradients_wait_on_a_gpu_is_not_the_missing_one():
     main.start()
     _thread.start_new_thread(in_torch, (missing,))  # unknown to `threading`, as torch's
     deadline_s = time.monotonic() + 30.0
-    while not (seen := standing(main.ident))[0] and time.monotonic() < deadline_s:
+    while not (seen := locate(main.ident))[0] and time.monotonic() < deadline_s:
         time.sleep(0.001)
     passed.set()
     main.join()
@@ -74,7 +74,7 @@ def test_a_rank_that_waits_for_another_is_not_the_missing_one(wait):
     thread = threading.Thread(target=wait, args=[missing])
     thread.start()
     deadline_s = time.monotonic() + 30.0
-    while not (seen := stack_of(thread.ident))[0] and time.monotonic() < deadline_s:
+    while not (seen := locate(thread.ident))[0] and time.monotonic() < deadline_s:
         time.sleep(0.001)
     missing.comes.set()
     thread.join()

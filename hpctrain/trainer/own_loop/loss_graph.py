@@ -7,12 +7,12 @@ what a model makes of them, with a row and a column for each.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from types import FrameType
 from typing import Any
 
 from torch import Tensor
+
+from hpctrain.transport.stacks import thread_stacks
 
 _AS_IT_IS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})
 """Operations after which a sum is still a sum."""
@@ -86,8 +86,7 @@ def _before(node: Any, names: frozenset[str]) -> Any:
 
 def _losses(thread: int) -> Iterator[Tensor]:
     """On a GPU hooks run in threads of their own, and the loop's waits in torch.autograd."""
-    frame: FrameType | None = sys._current_frames().get(thread)
-    while frame is not None and frame.f_code.co_name != "_engine_run_backward":
-        frame = frame.f_back
-    if frame is not None:
-        yield from frame.f_locals.get("t_outputs", ())
+    for frame in thread_stacks().get(thread, ()):
+        if frame.f_code.co_name == "_engine_run_backward":
+            yield from frame.f_locals.get("t_outputs", ())
+            return

@@ -26,6 +26,7 @@ from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.library import MPI
 from hpctrain.transport.node_watch import SILENT_S, NodeWatch
 from hpctrain.transport.topology import Topology
+from hpctrain.transport.watchdog import silence_all
 
 __all__ = ["MPI", "facts", "guard", "start"]
 
@@ -98,6 +99,7 @@ def start() -> MpiCommunicator:
     _Started.guard.install()
     _Started.nodes = NodeWatch(world, _node_lost)
     atexit.register(_Started.nodes.close)
+    atexit.register(silence_all)  # runs before `_finalize`, which was registered earlier
     return world
 
 
