@@ -101,3 +101,5 @@ sys.meta_path.insert(0, _Moved())
 
 # Schedulers ask a job to stop while its script still loads.
 importlib.import_module("hpctrain.trainer.stop").note_while_loading()
+# Notes the working directory, which a script may change before it calls `track`.
+importlib.import_module("hpctrain.trainer.own_loop.variables")

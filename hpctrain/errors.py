@@ -16,8 +16,8 @@ EXIT_USAGE = 2
 EXIT_DATA = 65
 EXIT_BACKEND = 69
 EXIT_INTERNAL = 70
-EXIT_NODE_LOST = 71
-"""A node is gone: what was saved is good, and the same command continues from it."""
+EXIT_PROCESS_LOST = 71
+"""A node, a rank or a data worker died or did not answer; the run can be resumed."""
 EXIT_CANNOT_WRITE = 73
 EXIT_STOPPED = 75
 """Stopped early on request; the checkpoint is good: run the same command again."""
@@ -66,6 +66,12 @@ class DataError(HpctrainError):
     exit_code = EXIT_DATA
 
 
+class WorkerLost(DataError):
+    """A process that reads data was killed; the run can resume from its last checkpoint."""
+
+    exit_code = EXIT_PROCESS_LOST
+
+
 class BackendError(HpctrainError):
     """A library, launcher or device that the run needs is unavailable or does not fit."""
 
@@ -79,7 +85,7 @@ class WriteError(HpctrainError):
 
 
 class NonFinite(HpctrainError):
-    """The loss or a gradient became inf or NaN; raised before the update, on all ranks alike."""
+    """The loss, a gradient or the state to be saved holds inf or NaN; raised on all ranks alike."""
 
     exit_code = EXIT_INTERNAL
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from math import isnan
+from typing import overload
 
 from hpctrain.errors import UsageError
 
@@ -66,6 +67,32 @@ def seconds(given: object) -> float:
     if re.fullmatch(r"(\d{1,9}-)?\d{1,9}:\d{2}:\d{2}", text):
         return float(limit_seconds(text))
     raise ValueError(f'"{text}" is not a duration; write 90, "90s", "30m", "4h" or "HH:MM:SS"')
+
+
+@overload
+def argument_seconds(argument: str, given: None) -> None: ...
+@overload
+def argument_seconds(argument: str, given: str | float) -> float: ...
+def argument_seconds(argument: str, given: str | float | None) -> float | None:
+    """Convert a function's argument, such as 600 or "10m", to seconds; None stays None. Local.
+
+    Args:
+        argument: The call for the message, with "..." for the value: "track(every=...)".
+        given: The value.
+
+    Raises:
+        UsageError: it is not a duration, or not more than 0.
+    """
+    if given is None:
+        return None
+    call = argument.replace("...", repr(given))
+    try:
+        duration_s = seconds(given)
+    except ValueError as error:
+        raise UsageError(f"{call}: {error}") from None
+    if not duration_s > 0:
+        raise UsageError(f"{call}: must be more than 0 seconds, e.g. 10m")
+    return duration_s
 
 
 def node_seconds(text: object) -> float:

@@ -66,5 +66,5 @@ class Followed:
 
     def end(self) -> None:
         """Collective. The run is complete: started again, it has nothing left to do."""
-        self._tracking.save_last()
-        self._door.join()
+        with self._door:  # unlike `join`, also if `fit` was called from an `except` block
+            pass

@@ -31,9 +31,11 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         every: str | float = "10m",
         keep: int = 2,
         walltime: str | float | None = None,
+        abort_s: str | float | None = None,
         comm: Communicator | None = None,
     ) -> None:
         self._options = {"out": out, "every": every, "keep": keep, "walltime": walltime}
+        self._options["abort_s"] = abort_s
         self._comm = comm
         self._run: Followed | None = None
         self._logged: dict[str, Tensor] = {}
@@ -63,9 +65,14 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             for loader in self._run.loaders:
                 loader.ahead = getattr(fetcher, "prefetch_batches", 0)
         iter(fetcher)  # of the loaders as they are now
+        self._logged = dict(trainer.callback_metrics)  # an earlier attempt has recorded these
         self._continued = rest.loaded
         if self._continued:  # `Track` has put the loaders where they were
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
+
+    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        """Local. Record what was logged at the end of the previous epoch."""
+        self._record(trainer)
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         """Local. The loop is where it was; else the epoch would end without its schedules."""
@@ -90,6 +97,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Collective. The run is complete."""
+        self._record(trainer)
         if self._run:
             self._run.end()
             self._run = None
@@ -150,6 +158,7 @@ class _Rest:
             "precision": trainer.precision_plugin.state_dict(),
             "logged": dict(trainer.callback_metrics),
             "loops": trainer.fit_loop.state_dict(),
+            "should_stop": trainer.should_stop,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -167,6 +176,7 @@ class _Rest:
             trainer.datamodule.load_state_dict(state["data"])
         trainer.precision_plugin.load_state_dict(state["precision"])
         trainer.callback_metrics.update(state["logged"])
+        trainer.should_stop = state.get("should_stop", False)  # as after early stopping
         self._load_loops(state["loops"])
 
     def _load_loops(self, state: dict[str, Any]) -> None:

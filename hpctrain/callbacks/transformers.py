@@ -35,6 +35,7 @@ def track(
     every: str | float = "10m",
     keep: int = 2,
     walltime: str | float | None = None,
+    abort_s: str | float | None = None,
     comm: Communicator | None = None,
 ) -> str | None:
     """Collective. Let a Trainer save, stop in time, go on where it was, and keep a record.
@@ -50,7 +51,7 @@ def track(
     """
     _require_known(trainer)
     claim = Claim(ranks_for(comm), out)
-    options = {"out": claim, "every": every, "keep": keep, "walltime": walltime}
+    options = {"out": claim, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
     callback = _Callback(trainer, comm, options)
     trainer.add_callback(callback)
     trainer.get_resumed_dataloader = lambda loader, batches: loader  # which goes on by itself
@@ -98,6 +99,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
         """Tells the Trainer where it goes on."""
         self.step = 0
         """After which it does."""
+        self._stopped_early = False
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **made: Any) -> None:
         """Collective. All is made: take back what was saved."""
@@ -118,6 +120,10 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
             trainer=self,
             **self._options,
         )
+        if self._stopped_early:  # the Trainer reads this flag only after an epoch
+            control.should_training_stop = True
+            for tracked in self._run.loaders:
+                tracked.is_finished = True
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         """Local. Record what the Trainer logs."""
@@ -125,18 +131,24 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
             numbers = {n: value for n, value in logs.items() if isinstance(value, (int, float))}
             self._run.record({n: v for n, v in numbers.items() if n not in _OF_THE_RECORD})
 
-    def on_train_end(self, *_: Any, **__: Any) -> None:
+    def on_train_end(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         """Collective. The run is complete."""
         assert self._run is not None
+        self._stopped_early = state.global_step < state.max_steps
         self._run.end()
         self._run = None
 
     def state_dict(self) -> dict[str, Any]:
         """Local. Where the Trainer is, and what other callbacks remember."""
-        return {"state": asdict(self._trainer.state), "callbacks": self._others()}
+        return {
+            "state": asdict(self._trainer.state),
+            "callbacks": self._others(),
+            "stopped_early": self._stopped_early,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Local. The Trainer knows already where it is."""
+        self._stopped_early = state.get("stopped_early", False)
         for callback in self._trainer.callback_handler.callbacks:
             for name, value in state["callbacks"].get(type(callback).__name__, {}).items():
                 setattr(callback, name, value)

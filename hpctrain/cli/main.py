@@ -72,9 +72,9 @@ EPILOG = """Examples:
   hpctrain submit --scheduler slurm --nodes 4 -- python train.py      a script of your own
   hpctrain site new mycluster                           a profile of this cluster, for --site
 
-Exit codes: 0 complete, 2 usage, 65 data, 69 backend unavailable, 70 internal, 71 a node is gone,
-73 cannot write, 75 stopped early with a good checkpoint (run again with --resume auto),
-78 configuration, 128+n signal.
+Exit codes: 0 complete, 2 usage, 65 data, 69 backend unavailable, 70 internal, 71 a node or a
+process was lost, 73 cannot write, 75 stopped early with a good checkpoint (run again with
+--resume auto), 78 configuration, 128+n signal.
 """
 
 RunArgument = Annotated[
@@ -194,6 +194,7 @@ def export(
     from hpctrain.errors import UsageError, WriteError
     from hpctrain.runs.checkpoint import durable, manifest
     from hpctrain.runs.export import MODEL, export_model
+    from hpctrain.runs.report import last_step
 
     found = manifest.named(run)
     if out is None:
@@ -202,12 +203,18 @@ def export(
             MODEL if whole else f"model-{found.path.name}.safetensors"
         )
     if (out.parent / manifest.MANIFEST).exists():
-        raise UsageError(f"{out}: a checkpoint with a file more is no good one; write elsewhere")
+        raise UsageError(f"{out}: old checkpoints are deleted with all they hold; write elsewhere")
     try:
         export_model(found.path, out)
     except OSError as error:
         raise WriteError(f"{out}: {durable.reason(error)}") from None
     say(f"{out}: the model after step {found.step:,}")
+    if found.path != run and (reached := last_step(found.path.parent.parent)) > found.step:
+        say(
+            f"hpctrain: warning: the run reached step {reached:,}, but its newest good checkpoint "
+            f"is of step {found.step:,}: the exported model lacks the steps in between",
+            file=sys.stderr,
+        )
     say(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
 
 

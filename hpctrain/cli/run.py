@@ -45,7 +45,7 @@ def run(
     import os
 
     from hpctrain.errors import UsageError
-    from hpctrain.trainer.own_loop.variables import OUT, WALLTIME
+    from hpctrain.trainer.own_loop.variables import OUT, START_FOLDER, WALLTIME
     from hpctrain.trainer.stop import hold_for_script
     from hpctrain.transport.caches import keep_caches_private
     from hpctrain.units import option_seconds
@@ -55,8 +55,10 @@ def run(
         raise UsageError("give the program: hpctrain run --out runs/a train.py --lr 0.1")
     if words[0].endswith(".py"):
         words.insert(0, sys.executable)
+    os.environ[START_FOLDER] = os.getcwd()
     if out is not None:
-        os.environ[OUT] = str(out)
+        out = out.expanduser()
+        os.environ[OUT] = str(out.absolute())
     if walltime is not None:
         os.environ[WALLTIME] = str(option_seconds("--walltime", walltime))
     if ddp:

@@ -31,7 +31,7 @@ from torch.utils.data._utils import worker
 
 from hpctrain.data.seeding import Purpose, sample_bits, seeded
 from hpctrain.data.signals import FOR_THE_RANK, held_back
-from hpctrain.errors import DataError
+from hpctrain.errors import DataError, WorkerLost
 from hpctrain.transport.worker_sockets import require_short_tmpdir
 
 _PATIENCE_S = 5.0
@@ -97,7 +97,7 @@ class Workers:
             answer = connection.recv()
         except (EOFError, OSError) as error:
             self._idle.put(connection)  # whoever comes next hears the same
-            raise DataError(
+            raise WorkerLost(
                 f'data.kind = "{self._kind}": a worker died while it read items {rows[0]} to '
                 f"{rows[-1]}; the node may have run out of memory. Set data.workers lower"
             ) from error

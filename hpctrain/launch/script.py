@@ -15,7 +15,7 @@ from hpctrain.errors import (
     EXIT_CONFIG,
     EXIT_DATA,
     EXIT_INTERNAL,
-    EXIT_NODE_LOST,
+    EXIT_PROCESS_LOST,
     EXIT_STOPPED,
     EXIT_USAGE,
 )
@@ -84,7 +84,7 @@ def assemble(job: Job, site: Site, parts: Parts) -> str:
         _environment(job, site, parts),
         _launch(job, site, parts),
         _wait(site),
-        _ending(parts),
+        _ending(site, parts),
         _after(job, parts),
     ]
     return "\n\n".join("\n".join(block) for block in blocks) + "\n"
@@ -258,7 +258,7 @@ def _wait(site: Site) -> list[str]:
         '    until [ "$late" -ge 30 ]; do',
         "        sleep 3",
         '        case "$(wrote exit_code)" in',
-        f"            {EXIT_NODE_LOST}) late=$((late + 10)) ;;",
+        f"            {EXIT_PROCESS_LOST}) late=$((late + 10)) ;;",
         f"            {EXIT_STOPPED}) late=$((late + (SECONDS < limit_s - 12 ? 1 : 15))) ;;",
         "        esac",
         "    done",
@@ -276,7 +276,12 @@ def _wait(site: Site) -> list[str]:
     ]
 
 
-def _ending(parts: Parts) -> list[str]:
+def _ending(site: Site, parts: Parts) -> list[str]:
+    # When a rank aborts, Open MPI's mpirun returns that rank's code. Other launchers kill the
+    # remaining ranks and return 137 or 143, so these two do not prove that a rank died first.
+    killed = '[ "$rc" -gt 128 ]'
+    if not by_open_mpi(site):
+        killed += ' && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]'
     return [
         "# The run's own word on how it ended counts. Launchers hide exit codes (PALS, srun with",
         "# pmi2) or crash when all ranks have left (mpirun); without that word theirs has to do.",
@@ -284,6 +289,8 @@ def _ending(parts: Parts) -> list[str]:
         "    code=$(wrote exit_code)",
         '    if [ "$code" = null ]; then  # killed before it could say more',
         '        [ "$rc" -ne 0 ] || rc=1',
+        f'    elif [ "$code" = {EXIT_INTERNAL} ] && {killed}; then',
+        '        echo "job $job: a rank was killed ($rc), and another one then failed with $code"',
         '    elif [ "$code" != "$rc" ]; then',
         '        echo "job $job: the launcher ended with $rc, the run with $code"',
         "        rc=$code",
@@ -335,7 +342,7 @@ def _after(job: Job, parts: Parts) -> list[str]:
         "        # hpctrain or the shell has said why; the same again would end the same way",
         '        exit "$rc"',
         "        ;;",
-        "    *) # ranks or the launcher were killed",
+        "    *) # a rank, a node or the launcher was lost",
         "        give_way",
         '        saved=("$out"/checkpoints/step-????????)',
         '        if [ "${saved[-1]}" -nt "$failures" ]; then',

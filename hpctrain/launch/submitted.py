@@ -88,7 +88,7 @@ class Submitted:
     def log(self) -> str:
         """What the newest of its jobs has printed."""
         files = (path for path in self.script.parent.iterdir() if path.is_file())
-        logs = [path for path in files if path.suffix not in _NO_LOGS]
+        logs = [path for path in files if path.suffix not in _NO_LOGS and path.name[0] != "."]
         newest = max(logs, key=lambda path: path.stat().st_mtime, default=None)
         return newest.read_text(errors="replace") if newest else ""
 

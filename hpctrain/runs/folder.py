@@ -23,7 +23,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from hpctrain.errors import WriteError
+from hpctrain.errors import EXIT_PROCESS_LOST, WriteError
 from hpctrain.runs.checkpoint.durable import NO_ROOM, OWNER_ONLY, reason, write_durably
 from hpctrain.runs.recording.writer import Ask, at_once
 from hpctrain.runs.status import Status, read_status, this_process
@@ -138,14 +138,17 @@ class RunFolder:
         A rank that has ended all of them has said why; what fails here then only follows from it.
         """
         found = read_status(self.path) if state == "failed" else None
-        if found and found.rank and found.attempt == self.attempt:
+        is_reported = found and found.rank and found.attempt == self.attempt
+        if found and is_reported and not _is_cause(exit_code, found):
             return
         self._tell(self._status(state, step, samples, epoch, exit_code))
 
     def cut_short(self, rank: int, exit_code: int) -> None:
         """Another rank than 0 ends all of them, and rank 0 will not say so. Local, that rank."""
         found = read_status(self.path)
-        if found and (found.state, found.attempt) == ("running", self.attempt):
+        if not found or found.attempt != self.attempt:
+            return
+        if found.state == "running" or _is_cause(exit_code, found):
             self._latest = replace(
                 found, state="failed", exit_code=exit_code, rank=rank, updated_s=time.time()
             )
@@ -197,6 +200,19 @@ class RunFolder:
             with open(path, "r+b", buffering=0) as file:
                 file.write(text)
                 file.truncate()
+
+
+def _is_cause(exit_code: int, found: Status) -> bool:
+    """Return whether a rank's own failure explains the lost process that the status reports."""
+    return found.exit_code == EXIT_PROCESS_LOST != exit_code
+
+
+def shortest_path(path: Path) -> Path:
+    """Return a path below the working directory as a relative one, others unchanged. Local."""
+    try:
+        return path.relative_to(Path.cwd())
+    except (ValueError, OSError):
+        return path
 
 
 def log_path(path: Path, rank: int) -> Path:

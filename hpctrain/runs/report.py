@@ -20,7 +20,7 @@ from hpctrain.errors import (
     EXIT_CONFIG,
     EXIT_DATA,
     EXIT_INTERNAL,
-    EXIT_NODE_LOST,
+    EXIT_PROCESS_LOST,
     EXIT_STOPPED,
     DataError,
     UsageError,
@@ -42,8 +42,8 @@ _MEANINGS = {
     EXIT_COMPLETE: "complete",
     EXIT_DATA: "data are missing or damaged; the log names the file",
     EXIT_BACKEND: "a library, launcher or device is missing; the log says which",
-    EXIT_INTERNAL: "a defect, a loss that is not finite, or a run that stood still; see the log",
-    EXIT_NODE_LOST: "a node is gone; --resume auto goes on, job scripts do it by themselves",
+    EXIT_INTERNAL: "an exception, inf or NaN in the training, or a stalled run; see the log",
+    EXIT_PROCESS_LOST: "a node or a process was lost; --resume auto resumes, as job scripts do",
     EXIT_CANNOT_WRITE: "no room for the run folder; free some, then --resume auto",
     EXIT_STOPPED: "stopped early, and saved; --resume auto goes on",
     EXIT_CONFIG: "a mistake in the configuration; the log names the key",
@@ -109,6 +109,12 @@ def _folded(text: str, indent: int) -> str:
     )
 
 
+def last_step(path: Path) -> int:
+    """Return the last step that a run's status or metrics log reports, or 0. Local."""
+    found, line = read_status(path), last_line(path / "metrics.jsonl", "step")
+    return max(found.step if found else 0, line["step"] if line else 0)
+
+
 def evaluated(path: Path) -> dict[str, float]:
     """What hpctrain itself measured in a run's last evaluation, such as `loss`. Local."""
     line = last_line(path / "metrics.jsonl", "eval") or {}
@@ -150,7 +156,8 @@ def logs(path: Path, rank: int = 0, lines: int = 40) -> str:
     except OSError:
         _status_of(path)
         names = sorted(other.stem for other in file.parent.glob("rank-*.log"))
-        ranks = [str(int(name.removeprefix("rank-"))) for name in names]
+        numbers = (name.removeprefix("rank-") for name in names)
+        ranks = [str(int(number)) for number in numbers if number.isdecimal()]
         have = f"there are logs of rank {', '.join(ranks)}" if ranks else "there are no logs"
         raise UsageError(f"{path}: no log of rank {rank}; {have}") from None
 

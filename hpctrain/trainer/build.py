@@ -92,7 +92,7 @@ def open_session(loaded: Loaded, world: World, options: Options) -> Iterator[Ses
             start=doing,
         )
         local.callback(watchdog.silence)
-        loaded, keeper = keep(loaded, comm, options, local)
+        loaded, keeper = keep(loaded, comm, options, local, watchdog)
         run = loaded.run
         watchdog.judge_by(run.watchdog.warn_s, run.watchdog.abort_s or None)
         device = choose_device(run.train.device, comm, share=run.train.share_gpus)
@@ -128,7 +128,7 @@ def open_session(loaded: Loaded, world: World, options: Options) -> Iterator[Ses
 
 
 def keep(
-    loaded: Loaded, comm: Communicator, options: Options, local: ExitStack
+    loaded: Loaded, comm: Communicator, options: Options, local: ExitStack, watchdog: Watchdog
 ) -> tuple[Loaded, Keeper]:
     """Collective. Claim the run folder; the configuration as the run in it has it.
 
@@ -147,13 +147,17 @@ def keep(
             require_same_settings(claimed_run.folder.path, loaded)
         if claimed_run.checkpoint:
             loaded = replace(loaded, run=as_begun(loaded.run, claimed_run.folder.path))
-    return loaded, Keeper(comm, claimed_run, loaded.run.checkpoint, options.walltime_s, local)
+    keeper = Keeper(comm, claimed_run, loaded.run.checkpoint, options.walltime_s, local, watchdog)
+    return loaded, keeper
 
 
 def resume(session: Session) -> None:
     """Collective. Go on where the run folder's checkpoint was taken, if it has one."""
     keeper, random = session.keeper, session.random
     random.seed_rank(0)
+    if keeper.claimed_run:
+        checked = ("model", "average", "optimiser")
+        keeper.require_finite(session.parts(), checked, may_recover=session.rules.mends)
     if found := keeper.found:
         session.load(keeper.restored(session.parts()))
         if found.size != session.comm.size:

@@ -1,13 +1,15 @@
 """What every training has, whoever wrote its loop: a run folder, reasons to stop, saves, a record.
 
 `hpctrain train` and scripts with a loop of their own stand on a `Keeper` alike, so whatever is kept
-for one of them is kept for all.
+for one of them is kept for all. That includes the guards: an absolute run folder, the watchdog, the
+check for inf and NaN before each save, and the last save. tests/faults/test_guards.py tests each
+guard with each entry point.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -15,6 +17,7 @@ from pathlib import Path
 from hpctrain.clock import Reached
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
+from hpctrain.runs.checkpoint.finite import FiniteCheck
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.claim.opening import ClaimedRun
 from hpctrain.runs.node_hours import Meter, this_job
@@ -28,6 +31,7 @@ from hpctrain.runs.table import CheckpointConfig, RecordConfig
 from hpctrain.state import State
 from hpctrain.trainer.stop import StopRequest, process_start_s
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.watchdog import Watchdog
 
 
 class Keeper:
@@ -39,6 +43,7 @@ class Keeper:
         config: When to save.
         walltime_s: Stop before so many seconds have passed since the start.
         local: Ends what this rank watches and writes.
+        watchdog: Watches the ranks. It starts earlier, since claiming the folder may hang too.
 
     Attributes:
         stop: Watches for reasons to stop.
@@ -54,8 +59,9 @@ class Keeper:
         config: CheckpointConfig,
         walltime_s: float | None,
         local: ExitStack,
+        watchdog: Watchdog,
     ) -> None:
-        self.claimed_run, self._local = claimed_run, local
+        self.claimed_run, self._local, self._watchdog = claimed_run, local, watchdog
         self._comm = comm.duplicate()
         self.meter: Meter | None = None
         """On rank 0 what counts the node-hours of the run; None on a dry run."""
@@ -76,6 +82,19 @@ class Keeper:
             refused=[refusal.name for refusal in self.found.refused] if self.found else (),
         )
         self.journal = Journal(Progress(None, "none"), comm.size, 1, folder, rank=comm.rank)
+
+    def require_finite(
+        self, initial: dict[str, State], parts: Collection[str], *, may_recover: bool
+    ) -> None:
+        """From now on, refuse to save a state with inf or NaN, and end the training. Local.
+
+        Args:
+            initial: The state before a checkpoint is restored; it shows what is infinite by design.
+            parts: The names of the models and optimizers in it.
+            may_recover: Continue after a refused save, since a leader may restore the replica.
+        """
+        self.saves.finite_check = FiniteCheck(initial, parts)
+        self.saves.may_recover = may_recover
 
     def restored(self, parts: dict[str, State]) -> dict[str, State]:
         """Local. What the checkpoint holds of these components; nothing where there is none.
@@ -148,6 +167,7 @@ class Keeper:
 
         Raises:
             WriteError: on all ranks, where it failed and `checkpoint.on_error = "stop"`.
+            NonFinite: on all ranks, where the state held inf or NaN.
         """
         self.journal.checkpoint(reached, self.saves.advance(reduced))
 
@@ -173,7 +193,9 @@ class Keeper:
 
         Raises:
             WriteError: it failed.
+            NonFinite: the state holds inf or NaN.
         """
+        self._watchdog.enter("checkpoint")
         self.finish_save(reached)
         while self.saves.due_at_end(reached.step, stopped=stopped, moved=moved):
             self.saves.save(reached.step, parts())

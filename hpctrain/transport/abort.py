@@ -18,12 +18,14 @@ from typing import NoReturn
 
 from hpctrain.errors import (
     EXIT_INTERNAL,
+    EXIT_PROCESS_LOST,
     ConfigError,
     DataError,
     HpctrainError,
     UsageError,
     printable,
 )
+from hpctrain.transport.lost_process import is_lost_process
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +36,9 @@ _LONGEST_HEAD_START_S = 1.0
 _OF_RANK_0_S = 5.0
 """As long rank 0 alone may speak of an error of ours: as a rule all ranks have the same one, and on
 a busy machine any of them may be first."""
+_AFTER_LOSS_S = 3.0
+"""A rank waits so long after the loss of another one. If that rank is ending with an exception of
+its own, it aborts first, and its exit code counts."""
 
 _MISTAKES = (UsageError, ConfigError, DataError)
 """Where all ranks find the same one they leave together: MPI_Abort would bury it in its words."""
@@ -47,7 +52,13 @@ def exit_code_of(error: BaseException) -> int:
         return 1
     if isinstance(error, HpctrainError):
         return error.exit_code
-    return _EXIT_INTERRUPTED if isinstance(error, KeyboardInterrupt) else EXIT_INTERNAL
+    if isinstance(error, KeyboardInterrupt):
+        return _EXIT_INTERRUPTED
+    return EXIT_PROCESS_LOST if is_lost_process(error) else EXIT_INTERNAL
+
+
+def _with_type(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"
 
 
 class AbortGuard:
@@ -144,15 +155,25 @@ class AbortGuard:
             what = said or f"exits with code {code}"
             self.abort(code, f"{what} while other ranks go on; ending all ranks")
 
-    def _report(self, error: BaseException) -> NoReturn:
+    def abort_for(self, error: BaseException) -> NoReturn:
+        """Print an exception and end all ranks with its exit code. Local."""
         code = exit_code_of(error)
         if isinstance(error, HpctrainError):
-            text = f"{type(error).__name__}: {error}"
-            if isinstance(error, _MISTAKES) and self._all_leave(text):
-                self._say(text if self._rank == 0 else None, code)
-                raise SystemExit(code)
-            self.abort(code, text, _OF_RANK_0_S if self._rank else 0.0)
-        self.abort(code, "".join(traceback.format_exception(error)))
+            self.abort(code, _with_type(error), _OF_RANK_0_S if self._rank else 0.0)
+        text = "".join(traceback.format_exception(error))
+        if code == EXIT_PROCESS_LOST:
+            time.sleep(_AFTER_LOSS_S)
+            text += (
+                "another process of this run died or did not answer: ending all ranks; the run can "
+                "resume from its last checkpoint"
+            )
+        self.abort(code, text)
+
+    def _report(self, error: BaseException) -> NoReturn:
+        if isinstance(error, _MISTAKES) and self._all_leave(_with_type(error)):
+            self._say(_with_type(error) if self._rank == 0 else None, error.exit_code)
+            raise SystemExit(error.exit_code)
+        self.abort_for(error)
 
     def _on_exception(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None

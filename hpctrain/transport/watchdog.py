@@ -4,25 +4,38 @@ A thread on every rank tells rank 0 now and then where its main thread stands; r
 speaks once per stall. Rank 0 answers everybody, so a rank that stands still and hears nothing from
 rank 0 speaks for itself. A rank's place is taken from its Python stack (`stacks.py`).
 
+A rank whose heartbeat stays away is stopped, frozen or cut off. Once training has begun, that ends
+all ranks with code 71, which job scripts retry. The heartbeat needs the GIL, so one native call
+that holds the GIL for as long looks the same.
+
 Before its first step a rank reads, compiles and connects. That may take hours without a `beat`, so
 there a rank moves as long as it reads or computes at all (`activity.py`).
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from weakref import WeakSet
 
 import numpy as np
 
-from hpctrain.errors import EXIT_INTERNAL
+from hpctrain.errors import EXIT_INTERNAL, EXIT_PROCESS_LOST, UsageError
 from hpctrain.transport.activity import Activity
 from hpctrain.transport.communicator import Communicator, Ledger, Mailbox
 from hpctrain.transport.stacks import locate
 from hpctrain.transport.stall import SILENT_BEATS, LastReport, RankPosition, Stall, classify
+from hpctrain.units import seconds
+
+log = logging.getLogger(__name__)
+
+HEARTBEAT_TIMEOUT = "HPCTRAIN_HEARTBEAT_TIMEOUT"
+"""The variable that sets how long a rank's process may not answer; 0 means without limit."""
+_HEARTBEAT_TIMEOUT_S = 90.0
 
 _GOODBYE = b"bye"
 _GOODBYE_PATIENCE_S = 2.0
@@ -55,9 +68,11 @@ class Watchdog:
         heartbeat_s: Interval between reports to rank 0.
         bucket: Tells the bucket that is waited for (a reducer's `current`); called by the thread.
         own_pace: Whether some ranks train on while another stands still.
-        see: Gets every rank's place at each heartbeat, on rank 0, once all have spoken.
         start: Says what this rank does before its first `beat`, such as "reading the data". What it
             reads and computes until then counts as moving, and a single rank is watched, too.
+
+    Raises:
+        UsageError: HPCTRAIN_HEARTBEAT_TIMEOUT is not a duration.
     """
 
     def __init__(
@@ -72,17 +87,19 @@ class Watchdog:
         heartbeat_s: float = 5.0,
         bucket: Callable[[], int] = lambda: -1,
         own_pace: bool = False,
-        see: Callable[[list[RankPosition]], None] = lambda _: None,
         start: Callable[[], str] | None = None,
     ) -> None:
         self.note: str | None = None
         self._comm, self._bucket_names, self._bucket = comm, tuple(bucket_names), bucket
         self._warn_s, self._abort_s, self._heartbeat_s = warn_s, abort_s, heartbeat_s
-        self._report, self._abort, self._own_pace, self._see = report, abort, own_pace, see
+        self._report, self._abort, self._own_pace = report, abort, own_pace
         self._main = threading.get_ident()
         self._moved_at_s = time.monotonic()
         self._step, self._phase, self._detail = -1 if start else 0, "start", -1
         self._doing, self._activity = start or str, Activity()
+        self._ends_at_first_step = comm.size == 1 and start is not None
+        self._heartbeat_timeout_s = _heartbeat_timeout_s()
+        self._uses_ddp = False
         self._last_key: tuple[object, ...] | None = None
         self._places: list[tuple[RankPosition | None, float]] = [
             (None, self._moved_at_s)
@@ -102,13 +119,18 @@ class Watchdog:
             duplicate = comm.duplicate()
             duplicate.ledger = Ledger()
             self._mailbox: Mailbox = duplicate.mailbox()
+        self._start_thread()
+
+    def _start_thread(self) -> None:
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
         self._thread.start()
         _ACTIVE.add(self)
 
     def judge_by(self, warn_s: float, abort_s: float | None) -> None:
-        """Local. Other limits from here on."""
+        """Set other limits. Without `abort_s` the watchdog never ends the run. Local."""
         self._warn_s, self._abort_s = warn_s, abort_s
+        if abort_s is None:
+            self._heartbeat_timeout_s = None
 
     def expect_steps(
         self, bucket_names: Sequence[str], bucket: Callable[[], int], *, own_pace: bool
@@ -126,6 +148,10 @@ class Watchdog:
         """
         self._step, self._phase, self._detail = step, phase, detail
         self._moved_at_s = time.monotonic()
+
+    def enter(self, phase: str) -> None:
+        """Report another phase of the present step, as `beat` does. Local."""
+        self.beat(max(self._step, 0), phase)
 
     def close(self) -> None:
         """Collective, but waits only briefly for ranks that do not come. End the thread.
@@ -153,7 +179,7 @@ class Watchdog:
                 self._leave_out(asleep_s)
             looked_s = time.monotonic()
             place = self._place()
-            if self._comm.size == 1 and place.step >= 0:
+            if self._ends_at_first_step and place.step >= 0:
                 return  # from its first step on nobody waits for it
             if self._comm.rank == 0:
                 self._places[0] = (place, time.monotonic())
@@ -163,11 +189,35 @@ class Watchdog:
                 self._post(0, place.encode())
             if self._comm.size > 1:
                 self._receive()
-            places = [place for place, _ in self._places if place is not None]
-            if self._comm.rank == 0 and len(places) == self._comm.size:
-                self._see(places)
-            stall = self._everyone() if self._comm.rank == 0 else self._only_me(place)
-            self._judge(stall)
+            if place.step >= 0 and (lost := self._unresponsive()):
+                self._end(EXIT_PROCESS_LOST, lost)
+            else:
+                self._judge(self._everyone() if self._comm.rank == 0 else self._only_me(place))
+
+    def _unresponsive(self) -> str | None:
+        """Return a message that names the ranks whose heartbeat has timed out, if there are any."""
+        if self._heartbeat_timeout_s is None:
+            return None
+        rank, now_s = self._comm.rank, time.monotonic()
+        limit_s = max(self._heartbeat_timeout_s, SILENT_BEATS * self._heartbeat_s)
+        if rank == 0:
+            heard_at_s = {other: at_s for other, (_, at_s) in enumerate(self._places) if other}
+        else:
+            heard_at_s = {0: self._heard_root_at_s}
+            limit_s += 3 * self._heartbeat_s * (rank > 1)  # rank 1 reports it for all
+        lost = [
+            f"rank {other} ({self._comm.topology.hosts[other]})"
+            for other, at_s in heard_at_s.items()
+            if now_s - at_s >= limit_s and other not in self._departed
+        ]
+        if not lost:
+            return None
+        more = f" and {len(lost) - 4} more" if len(lost) > 4 else ""
+        return (
+            f"no heartbeat for {limit_s:.0f} s from {', '.join(lost[:4])}{more}: ending all ranks; "
+            "the run can resume from its last checkpoint. If the process was only busy in one long "
+            f"native call, allow more time: {HEARTBEAT_TIMEOUT}=30m"
+        )
 
     def _leave_out(self, asleep_s: float) -> None:
         """This process was suspended, as schedulers do it with whole jobs: nobody stood still."""
@@ -201,24 +251,31 @@ class Watchdog:
     def _judge(self, stall: Stall | None) -> None:
         if stall is None:
             self._last_key = None
-            return
-        late = self._abort_s is not None and stall.longest_s >= self._abort_s
-        last_resort = threading.Timer(_ABORT_S, os._exit, [EXIT_INTERNAL])
-        last_resort.daemon = True
-        if late:
-            last_resort.start()
-        if stall.key != self._last_key or late:
+        elif self._abort_s is not None and stall.longest_s >= self._abort_s:
+            ending = f"ending all ranks after {self._abort_s:.0f} s"
+            self._end(EXIT_INTERNAL, f"{stall.message}\n  {ending}")
+        else:
+            self._report_once(stall)
+
+    def _report_once(self, stall: Stall) -> None:
+        if stall.key != self._last_key:
             self._last_key = stall.key
-            ending = f"\n  ending all ranks after {self._abort_s:.0f} s" if late else ""
-            self._report(stall.message + ending)
-        if late:
-            self._abort(EXIT_INTERNAL)
-            last_resort.cancel()
-            self._stop.set()
+            self._report(stall.message)
+
+    def _end(self, exit_code: int, message: str) -> None:
+        last_resort = threading.Timer(_ABORT_S, os._exit, [exit_code])
+        last_resort.daemon = True
+        with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
+            last_resort.start()
+        self._report(message)
+        log.info("%s", message)
+        self._abort(exit_code)
+        last_resort.cancel()
+        self._stop.set()
 
     def _place(self) -> RankPosition:
         step, phase = self._step, self._phase
-        waits, at = locate(self._main)
+        waits, at = locate(self._main, uses_ddp=self._uses_ddp)
         waits = waits and self._comm.size > 1
         if step < 0:
             phase = self._doing()
@@ -260,3 +317,17 @@ class Watchdog:
         while not self._departed.issuperset(partners) and time.monotonic() < deadline_s:
             self._receive()
             time.sleep(0.001)
+
+
+def _heartbeat_timeout_s() -> float | None:
+    """Return the seconds for which a rank may not answer, or None for no limit. Local."""
+    given = os.environ.get(HEARTBEAT_TIMEOUT) or _HEARTBEAT_TIMEOUT_S
+    try:
+        limit_s = seconds(given)
+    except ValueError:
+        limit_s = -1.0
+    if not limit_s >= 0:
+        raise UsageError(
+            f"{HEARTBEAT_TIMEOUT}={given}: give a duration such as 90 or 30m, or 0 for no limit"
+        )
+    return limit_s or None

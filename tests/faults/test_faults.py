@@ -245,14 +245,13 @@ class Malicious:
         return (Path.touch, (self.target,))
 
 
-def test_pickle_in_a_checkpoint_is_refused_and_not_run(jobs, short_run):
+def test_pickle_in_a_checkpoint_is_not_run(jobs, short_run):
     run = short_run
     folder = run / "checkpoints" / f"step-{checkpoints(run)[-1]:08d}"
     planted = jobs.folder / "executed"
     (folder / "optimizer.pt").write_bytes(pickle.dumps(Malicious(planted)))
     job = jobs.start(1, "--out", str(run), "--resume", "auto")
-    assert job.wait() != 0
-    assert "pickle" in job.text()
+    assert job.wait() == 0, job.text()
     assert not planted.exists()
 
 

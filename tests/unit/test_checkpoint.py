@@ -380,11 +380,10 @@ DAMAGE: dict[str, tuple[Callable[[Path], object], str]] = {
         lambda f: (f / "manifest.json").write_text("[" * 100_000),
         "is damaged",
     ),
-    "foreign file": (
-        lambda f: (f / "notes.txt").write_text("x"),
-        "notes.txt: is not in the manifest",
+    "unlisted file of the format": (
+        lambda f: (f / "rank-00007.safetensors").write_text("x"),
+        "does not list rank-00007.safetensors",
     ),
-    "foreign folder": (lambda f: (f / "more").mkdir(), "more: is not in the manifest"),
     "symbolic link": (
         lambda f: (
             (f / "state.json").rename(f.parent / "elsewhere"),
@@ -453,7 +452,7 @@ class Malice:
 
 
 @pytest.mark.parametrize("name", ["model.pt", "rank-00000.safetensors", "state.json", "extra.pkl"])
-def test_a_malicious_pickle_is_refused_and_never_run(tmp_path, name):
+def test_a_pickle_is_never_run(tmp_path, name):
     write(tmp_path / "run", 1, [1, 2])
     target = tmp_path / "pwned"
     pickled = pickle.dumps(Malice(str(target)))
@@ -461,9 +460,8 @@ def test_a_malicious_pickle_is_refused_and_never_run(tmp_path, name):
     (folder / name).write_bytes(pickled)
     found = manifest.latest(tmp_path / "run")
     load(found.path, 0, 1)
-    assert found.step == 1
-    if name.endswith(("pt", "pkl")):
-        assert "looks like a pickle" in found.refused[0].reason
+    is_part_of_the_format = not name.endswith(("pt", "pkl"))
+    assert found.step == (1 if is_part_of_the_format else 2)
     # Even with a manifest that vouches for it, nothing runs it.
     files = json.loads((folder / "manifest.json").read_text())["files"]
     files[name] = manifest.fingerprint(folder / name)

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from hpctrain import reconcile, share
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.sync import Average, Leader, Qsparse
-from hpctrain.trainer.own_loop.uneven import StepsWatch
+from hpctrain.trainer.own_loop.script_watchdog import ScriptWatchdog
 from hpctrain.transport.stall import RankPosition
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -201,21 +201,20 @@ def test_averaged_weights_become_those_of_all_replicas():
 def test_replicas_with_unequal_steps_are_named(capfd):
     """The places that rank 0 hears of; all wait, and the first is at the end."""
     ended = []
-    (watch,) = run_threads(1, lambda comm: StepsWatch(comm, lambda *what: ended.append(what)))
+    (watch,) = run_threads(1, lambda comm: ScriptWatchdog(comm, ended.append))
     ends = RankPosition(4, "sync.join()", -1, 9.0, waits=True, at="")
     meets = RankPosition(5, "a meeting", -1, 12.0, waits=True, at="")
-    watch.look([ends, meets])
-    watch.look([replace(ends, idle_s=11.0), replace(meets, waits=False)])
-    watch.look([replace(ends, idle_s=11.0, step=5), meets])
+    watch.check_step_counts([ends, meets])
+    watch.check_step_counts([replace(ends, idle_s=11.0), replace(meets, waits=False)])
+    watch.check_step_counts([replace(ends, idle_s=11.0, step=5), meets])
     assert not capfd.readouterr().err
-    watch.look([replace(ends, idle_s=11.0), meets])
-    watch.look([replace(ends, idle_s=13.0), meets])
+    watch.check_step_counts([replace(ends, idle_s=11.0), meets])
+    watch.check_step_counts([replace(ends, idle_s=13.0), meets])
     assert capfd.readouterr().err.count("rank 0 4, rank 1 5") == 1
     assert not ended
-    watch.look([replace(ends, idle_s=31.0), replace(meets, idle_s=32.0)])
-    ((code, text),) = ended
-    assert code == UsageError.exit_code
-    assert "rank 0 is in sync.join()" in text
+    watch.check_step_counts([replace(ends, idle_s=31.0), replace(meets, idle_s=32.0)])
+    assert ended == [UsageError.exit_code]
+    assert "rank 0 is in sync.join()" in capfd.readouterr().err
 
 
 def test_replicas_are_pulled_to_the_best():

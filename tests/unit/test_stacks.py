@@ -1,4 +1,4 @@
-"""Reading the stack of another thread is safe, and the watchdog's thread ends when it is told to."""
+"""Reading the stack of another thread is safe, and the watchdog's thread ends on request."""
 
 from __future__ import annotations
 

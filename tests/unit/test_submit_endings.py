@@ -100,6 +100,24 @@ def test_an_end_for_good_is_not_tried_again(state, code, runs):
     assert runs.words("scontrol") == []
 
 
+@pytest.mark.parametrize(("code", "launcher"), [(71, 137), (71, 71), (70, 139), (70, 135)])
+def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, runs):
+    """Also where a surviving rank took the crash of another one for an error of its own."""
+    runs.writes("ended", "failed", code)
+    runs.plan(f"says:ended:{launcher}")
+    assert runs.run_script()[0] == (71 if code == 71 else launcher)
+    assert runs.words("scontrol") == ["requeue", "7"]
+
+
+def test_under_mpirun_a_killed_rank_counts_before_the_error_of_another(runs):
+    """After an abort Open MPI returns the rank's own code, so 137 means that one was killed."""
+    runs.writes("ended", "failed", 70)
+    runs.plan("says:ended:137")
+    script = render(JOB, Site(scheduler="slurm", launcher="mpirun"))
+    assert runs.run(quick(script), runs.here)[0] == 137
+    assert runs.words("scontrol") == ["requeue", "7"]
+
+
 def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
     runs.writes("mine", "stopped", 75)
     runs.writes("other", "complete", 0, job="8")

@@ -7,6 +7,7 @@ maximum over the ranks which arrives late can delay a decision but never make it
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import threading
@@ -16,6 +17,9 @@ from hpctrain.runs.checkpoint.durable import error_number, reason
 from hpctrain.runs.waiting import ended, until
 
 log = logging.getLogger(__name__)
+
+DIVERGED = errno.EDOM
+"""The errno with which a job reports that the state holds inf or NaN."""
 
 _RANKS = 1 << 24
 _ERRORS = 1 << 8
@@ -43,7 +47,11 @@ class Jobs:
             return
         # Daemon: a run that dies of an error must not wait for a slow disk.
         self._thread = threading.Thread(target=self._run, args=(name, work), name=name, daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:  # Python 3.12 starts no thread for a save at the script's exit
+            self._thread = None
+            self._run(name, work)
 
     def join(self) -> None:
         """Block until this rank's part of the present job has ended. Local.
@@ -73,11 +81,17 @@ class Jobs:
             return f"rank {rank}: {self.problem}"
         return f"rank {rank}: {os.strerror(number) if number else 'see its log'}"
 
+    def error_number(self, failed: float) -> int:
+        """Return the errno of the present job's failure, or 0, from the reduced failure. Local."""
+        job, number = divmod(int(failed) // _RANKS, _ERRORS)
+        return number if job == self.job else 0
+
     def _run(self, name: str, work: Callable[[], None]) -> None:
         try:
             work()
         except Exception as error:  # whatever it is, the run must hear of it and decide
-            log.exception("%s failed", name)
+            if error_number(error) != DIVERGED:
+                log.exception("%s failed", name)
             self.problem = reason(error)
             number = min(error_number(error), _ERRORS - 1)
             # 2**53 leaves room for a million jobs: the numbers travel as float64.

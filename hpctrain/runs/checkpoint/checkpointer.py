@@ -7,10 +7,11 @@ The state machine, equal on all ranks because it moves on reduced numbers only:
                         +-- failed on any rank +--> discarding --> idle       (SaveOutcome not ok)
 
 save() copies this rank's tensors to host memory (the stall) and starts a thread that writes its
-files into a temporary folder. Committing is rank 0's thread: manifest, rename, prune. Discarding is
-rank 0's thread too: the temporary folder goes, older checkpoints were never touched. Threads touch
-no MPI: `numbers()` says how far this rank is, the loop puts that into its control all-reduce (a
-maximum, any number of steps late) and hands the result to `advance()`.
+files into a temporary folder, unless the copy holds inf or NaN. Committing is rank 0's thread:
+manifest, rename, prune. Discarding is rank 0's thread too: the temporary folder goes, older
+checkpoints were never touched. Threads touch no MPI: `numbers()` says how far this rank is, the
+loop puts that into its control all-reduce (a maximum, any number of steps late) and hands the
+result to `advance()`.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ from typing import Any, Literal
 import numpy as np
 
 from hpctrain.clock import Every
-from hpctrain.errors import WriteError
+from hpctrain.errors import HpctrainError, NonFinite, WriteError
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.checkpoint.background import Jobs
+from hpctrain.runs.checkpoint.background import DIVERGED, Jobs
 from hpctrain.runs.checkpoint.durable import NO_ROOM
+from hpctrain.runs.checkpoint.finite import FiniteCheck
 from hpctrain.runs.checkpoint.snapshot import Snapshot, SnapshotMemory, write_files
 from hpctrain.runs.table import CheckpointConfig
 from hpctrain.state import State
@@ -63,6 +65,8 @@ class SaveOutcome:
     bytes_written: int
     reason: str = ""
     """Why it failed, e.g. "rank 3: No space left on device"."""
+    diverged: bool = False
+    """Whether it failed because the state holds inf or NaN."""
 
 
 class Checkpointer:
@@ -101,6 +105,12 @@ class Checkpointer:
         self.before_change: Callable[[], None] = lambda: None
         """Called on rank 0 before checkpoints appear or go; raises if they must not. An OSError
         keeps none from going: what found no room may find it then."""
+        self.finite_check: FiniteCheck | None = None
+        """Keeps a state with inf or NaN from being saved."""
+        self.may_recover = False
+        """Whether training continues after such a state, as when a leader restores a replica."""
+        self._diverged = False
+        self._diverged_key: str | None = None
         self._refused = frozenset(refused)
         self._clock = clock
         self._host = SnapshotMemory(rank, size)
@@ -137,10 +147,13 @@ class Checkpointer:
 
         Raises:
             WriteError: on all ranks alike, when a save failed and `on_error` is "stop".
+            NonFinite: on all ranks alike, when the state held inf or NaN.
         """
         outcome = self._advance(reduced)
-        if outcome and not outcome.ok and self.config.on_error == "stop":
-            raise self._error(outcome)
+        if outcome and not outcome.ok:
+            ends = not self.may_recover if outcome.diverged else self.config.on_error == "stop"
+            if ends:
+                raise self._error(outcome)
         return outcome
 
     def due(self, step: int) -> bool:
@@ -167,7 +180,7 @@ class Checkpointer:
         self._saves += 1
         self._overdue = False
         self._last_save_s = self._started_s
-        self._failure = ""
+        self._failure, self._diverged, self._diverged_key = "", False, None
         self._begin("writing", lambda: self._write(snapshot))
         self._stall_s = self._clock() - self._started_s
         return self._stall_s
@@ -208,6 +221,7 @@ class Checkpointer:
 
         Raises:
             WriteError: on all ranks alike; names the step that is good on disk.
+            NonFinite: likewise, if the state held inf or NaN.
         """
         if self.last is not None and not self.last.ok:
             raise self._error(self.last)
@@ -226,6 +240,9 @@ class Checkpointer:
         if self.phase == "discarding":
             return self._end(ok=False)
         self._failure = self._jobs.failure(failed)
+        if self._jobs.error_number(failed) == DIVERGED:
+            where = self._diverged_key or f"see the log of {self._failure.partition(':')[0]}"
+            self._failure, self._diverged = f"inf or NaN in the state ({where})", True
         if self._failure:
             self._begin("discarding", self._discard if self.rank == 0 else None)
             return None
@@ -244,15 +261,21 @@ class Checkpointer:
         self.save_s = max(self.save_s, save_s)
         if ok:
             self.saved_step = self._step
-        outcome = SaveOutcome(self._step, ok, self._stall_s, save_s, self._bytes, self._failure)
-        self.last = outcome
-        return outcome
+        self.last = SaveOutcome(
+            self._step, ok, self._stall_s, save_s, self._bytes, self._failure, self._diverged
+        )
+        return self.last
 
     @property
     def _temporary(self) -> Path:
         return self.folder / f"{manifest.folder_name(self._step)}.tmp-{self.attempt}"
 
     def _write(self, snapshot: Snapshot) -> None:
+        tensors = snapshot.replicated | snapshot.own
+        if self.finite_check and (key := self.finite_check.first_diverged(tensors)):
+            self._diverged_key = key
+            log.info("step %d is not saved: %s holds inf or NaN", snapshot.step, key)
+            raise OSError(DIVERGED, key)
         write_files(snapshot, self._temporary)
 
     def _commit(self) -> None:
@@ -289,7 +312,12 @@ class Checkpointer:
     def _lacks_room(self) -> bool:
         return self._failure.partition(": ")[2] in _NO_ROOM
 
-    def _error(self, outcome: SaveOutcome) -> WriteError:
+    def _error(self, outcome: SaveOutcome) -> HpctrainError:
+        if outcome.diverged:
+            return NonFinite(
+                f"step {outcome.step} was not saved: {outcome.reason}. {self.on_disk}. Lower the "
+                "learning rate, clip the gradients or check the data before you start the run again"
+            )
         return WriteError(
             f"the checkpoint of step {outcome.step} could not be written to {self.folder}: "
             f"{outcome.reason}. {self.on_disk}, and what was trained since is lost. Free space or "

@@ -10,9 +10,9 @@
     checkpoints/step-00000100.old-3/      being replaced by attempt 3 (counts if alone)
     checkpoints/step-00000050.del-3/      being deleted by attempt 3
 
-A checkpoint is judged by this module before anything of it is used: every file must be in the
-manifest and of this format (safetensors and JSON), with the right size and sha256. Other files, a
-pickle above all, make it refused; nothing in hpctrain unpickles. Needs neither torch nor MPI.
+A checkpoint is judged by this module before anything of it is used: every file of the format
+(safetensors and JSON) must be in the manifest, with the right size and sha256. Files of other
+programs are never opened, and nothing in hpctrain unpickles. Needs neither torch nor MPI.
 """
 
 from __future__ import annotations
@@ -46,7 +46,6 @@ REPLICATED = "replicated.safetensors"
 _COMPLETE = re.compile(r"step-(\d{8,})(\.old-\d+)?")
 _LEFTOVER = re.compile(r"step-\d{8,}\.(tmp|del)-\d+")
 _MEMBER = re.compile(r"state\.json|replicated\.safetensors|rank-\d{5,}\.(json|safetensors)")
-_PICKLES = {".pt", ".pth", ".pkl", ".pickle", ".ckpt", ".bin", ".joblib"}
 _CHUNK_BYTES = 1 << 22
 
 
@@ -111,15 +110,13 @@ def verify(folder: Path) -> VerifiedCheckpoint:
     """Check a checkpoint folder file by file. Local; reads everything once.
 
     Raises:
-        DataError: names the first file that is missing, truncated, changed or foreign.
+        DataError: names the first file that is missing, truncated, changed or unlisted.
         NewerFormat: a newer hpctrain wrote it.
     """
     manifest = _read_manifest(folder / MANIFEST)
     files: dict[str, Any] = manifest["files"]
-    for path in sorted(folder.iterdir()):
-        if path.name != MANIFEST and path.name not in files:
-            _refuse_foreign(path)
     needed = {STATE, *(f"{rank_name(rank)}.json" for rank in range(manifest["size"]))}
+    needed |= {path.name for path in folder.iterdir() if _MEMBER.fullmatch(path.name)}
     with told(f"checking {folder}"):
         for name in sorted(needed | set(files)):
             if not _MEMBER.fullmatch(name):
@@ -251,15 +248,6 @@ def _read_manifest(path: Path) -> dict[str, Any]:
     if manifest.pop("sha256", None) != _own_sha256(manifest):
         raise DataError(f"{path}: is damaged (its sha256 does not match)")
     return dict(manifest)
-
-
-def _refuse_foreign(path: Path) -> None:
-    if path.suffix.lower() in _PICKLES:
-        raise DataError(
-            f"{path}: looks like a pickle. Checkpoints hold safetensors and JSON only, and pickles "
-            "are never opened: they can run any program. Remove it if you trust the rest"
-        )
-    raise DataError(f"{path}: is not in the manifest. Remove it if you trust the rest")
 
 
 def _check_file(path: Path, stated: dict[str, Any]) -> None:

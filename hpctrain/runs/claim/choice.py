@@ -15,6 +15,9 @@ from hpctrain.runs.folder import RunFolder, cannot_write, log_path
 from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.status import Status, is_running, read_status
 
+RUNS = Path("runs")
+"""The folder of runs that have no `--out`."""
+
 
 @dataclass(frozen=True)
 class FolderChoice:
@@ -31,7 +34,7 @@ def choose(
     name: str,
     out: Path | None,
     resume: str,
-    base: Path = Path("runs"),
+    base: Path = RUNS,
     busy: Collection[Path] = (),
 ) -> FolderChoice:
     """Choose and create the run folder. Local: rank 0 only, the caller broadcasts the result.
@@ -56,14 +59,14 @@ def choose(
     if resume not in ("auto", "never"):
         return _continue_named(Path(resume), out)
     if out is None:
-        old = _newest_unfinished(name, base, busy) if resume == "auto" else None
+        old = newest_unfinished(name, base, busy) if resume == "auto" else None
         if old is not None:
             return _opened(old, True, f"continues {old}")
         new = _create_numbered(name, base)
         why = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
         return FolderChoice(RunFolder(new), False, f"new run {new}{why}")
     try:
-        taken = out.exists() and (not out.is_dir() or bool(set(os.listdir(out)) - {CLAIMS}))
+        taken = out.exists() and (not out.is_dir() or any(map(_is_content, os.listdir(out))))
     except OSError as error:
         raise cannot_write(out, error) from None
     if taken and not _is_run(out):
@@ -82,6 +85,11 @@ def choose(
         )
     _create(out)
     return _opened(out, False, f"new run {out}")
+
+
+def _is_content(name: str) -> bool:
+    """Return whether a folder with this entry is not empty: file managers leave hidden files."""
+    return not name.startswith(".") and name.lower() not in (CLAIMS, "thumbs.db", "desktop.ini")
 
 
 def has_checkpoint(path: Path) -> bool:
@@ -149,7 +157,8 @@ def _numbered(name: str, base: Path) -> list[tuple[int, Path]]:
     return sorted(((int(match[1]), path) for match, path in matches if match), reverse=True)
 
 
-def _newest_unfinished(name: str, base: Path, busy: Collection[Path]) -> Path | None:
+def newest_unfinished(name: str, base: Path, busy: Collection[Path] = ()) -> Path | None:
+    """Return the newest numbered run in `base` that can be resumed and is not `busy`. Local."""
     for _, path in _numbered(name, base):
         status = read_status(path)
         unfinished = not status or (status.state != "complete" and not _guards(status))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hpctrain.errors import say
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.claim.choice import FolderChoice, choose
+from hpctrain.runs.claim.choice import RUNS, FolderChoice, choose
 from hpctrain.runs.claim.lease import CLAIMS, PACE, FolderTaken, Lease, newest, take
 from hpctrain.runs.export import BEST
 from hpctrain.runs.folder import RunFolder, cannot_write
@@ -44,16 +44,20 @@ class ClaimedRun:
 
 
 @contextmanager
-def claimed(name: str, out: Path | None, resume: str, comm: Communicator) -> Iterator[ClaimedRun]:
+def claimed(
+    name: str, out: Path | None, resume: str, comm: Communicator, base: Path = RUNS
+) -> Iterator[ClaimedRun]:
     """Collective. Rank 0 claims the run folder and finds its newest good checkpoint; all open logs.
 
     Leaving the block closes the logs and ends the claim. A folder in which no run began is removed.
+    The folder's path is absolute, so the program may change its working directory.
 
     Args:
         name: Names a new folder.
         out: `--out`.
         resume: `--resume`.
         comm: All ranks.
+        base: The folder in which runs without `out` are numbered.
 
     Raises:
         FolderTaken: a living job has the folder.
@@ -65,7 +69,7 @@ def claimed(name: str, out: Path | None, resume: str, comm: Communicator) -> Ite
     with ExitStack() as held:
         told = found = lease = None
         if comm.rank == 0:
-            choice, lease = _claim(name, out, resume)
+            choice, lease = _claim(name, out, resume, base)
             held.callback(_leave, lease)
             require_known_run(choice.folder.path)
             manifest.clean(choice.folder.checkpoints)
@@ -74,7 +78,8 @@ def claimed(name: str, out: Path | None, resume: str, comm: Communicator) -> Ite
             found = manifest.latest(choice.folder.checkpoints) if choice.resumes else None
             told = str(choice.folder.path), choice.folder.attempt, choice.note
         path, attempt, note = comm.broadcast_json(told)
-        claimed_run = ClaimedRun(RunFolder(Path(path), attempt), note, _told(found, comm))
+        folder = RunFolder(Path(path).absolute(), attempt)
+        claimed_run = ClaimedRun(folder, note, _told(found, comm))
         if lease:
             claimed_run = replace(claimed_run, hold=lease.hold)
         log_file = claimed_run.folder.log(comm.rank)
@@ -106,7 +111,7 @@ def _told(
         return None
     path, step, size, refused = told
     return manifest.VerifiedCheckpoint(
-        Path(path), step, size, tuple(manifest.Refusal(*one) for one in refused)
+        Path(path).absolute(), step, size, tuple(manifest.Refusal(*one) for one in refused)
     )
 
 
@@ -122,17 +127,17 @@ def run_of(path: Path) -> Path | None:
 
 
 @told("claiming the run folder")
-def _claim(name: str, out: Path | None, resume: str) -> tuple[FolderChoice, Lease]:
+def _claim(name: str, out: Path | None, resume: str, base: Path) -> tuple[FolderChoice, Lease]:
     """Local, rank 0. The run folder, as it is once no other job writes there, and the claim."""
     # Worth waiting for is a folder that was named, and that may hold a run.
     named = resume != "never" and (out is not None or resume != "auto")
     pace = PACE if named else replace(PACE, patience_s=0.0)
     busy: list[Path] = []
     while True:
-        choice = choose(name, out, resume, busy=busy)
+        choice = choose(name, out, resume, base, busy)
         path = choice.folder.path
         try:
-            lease = take(path, say, pace=pace)
+            lease = take(path.absolute(), say, pace=pace)
         except FolderTaken:
             if out is not None or resume != "auto":
                 raise

@@ -22,7 +22,7 @@ from hpctrain.runs.checkpoint.checkpointer import SaveOutcome
 from hpctrain.runs.checkpoint.durable import error_number, reason
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.export import BEST, write_model
-from hpctrain.runs.folder import Ending, RunFolder
+from hpctrain.runs.folder import Ending, RunFolder, shortest_path
 from hpctrain.runs.progress import Progress, Summary
 from hpctrain.runs.recording.batch_plan import Plan
 from hpctrain.runs.recording.metrics import Kind, Recorder
@@ -96,7 +96,7 @@ class Journal:
     @property
     def folder(self) -> Path | None:
         """The run folder; None on a dry run."""
-        return self._run_folder.path if self._run_folder else None
+        return shortest_path(self._run_folder.path) if self._run_folder else None
 
     def resume(
         self, clock: Reached, checkpoint: VerifiedCheckpoint, config: str, changed: Sequence[str]

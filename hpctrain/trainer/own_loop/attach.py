@@ -22,11 +22,12 @@ from hpctrain.trainer.own_loop.apart import EqualSteps
 from hpctrain.trainer.own_loop.attached import Attached
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.before_update import require_own
-from hpctrain.trainer.own_loop.door import ranks_for, script_on
+from hpctrain.trainer.own_loop.door import finish_joined, ranks_for, script_on
 from hpctrain.trainer.own_loop.passes import RUNNING, At, Passes, passes_over
 from hpctrain.trainer.own_loop.shared_loader import SharedLoader
 from hpctrain.trainer.own_loop.together import each, together
 from hpctrain.transport.communicator import Communicator
+from hpctrain.units import argument_seconds
 
 
 def attach(
@@ -39,6 +40,7 @@ def attach(
     sync_batchnorm: bool = False,
     scaler: Any = None,
     warn_s: float = 60.0,
+    abort_s: str | float | None = None,
 ) -> Attached:
     """Collective. From now on average gradients over all ranks.
 
@@ -66,13 +68,18 @@ def attach(
         scaler: The loop's `torch.amp.GradScaler`; needed only with an exchange that holds gradients
             back for later steps, such as top-k.
         warn_s: Ranks that others wait for are named after so many seconds.
+        abort_s: End the attempt with exit code 71 after so long without a step, such as 1800 or
+            "30m". By default a live rank may be late for any time.
 
     Raises:
         UsageError: the optimiser holds parameters that the model does not have.
         ConfigError: the ranks' models differ in shapes, or in what is frozen.
         BackendError: the launcher or the exchange's backend does not fit.
     """
+    warn_s = argument_seconds("attach(warn_s=...)", warn_s)
+    abort_s = argument_seconds("attach(abort_s=...)", abort_s)
     comm = ranks_for(comm)
+    finish_joined(comm)
     by_hand = optimizer is None
     if optimizer is None:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
@@ -89,7 +96,8 @@ def attach(
     if spread is not None and sync_batchnorm:
         raise UsageError("sync_batchnorm=True is for models that every rank holds as a whole")
     if passes is None:
-        passes = Passes(spread.across if spread else comm, warn_s, comm, sums=loss == "sum")
+        peers = spread.across if spread else comm
+        passes = Passes(peers, script_on(comm).beat, comm, sums=loss == "sum")
         RUNNING.append((comm, passes))
         if (remark := find_cores(comm).remark) and comm.rank == 0:
             say(remark)
@@ -105,6 +113,7 @@ def attach(
     attached.take_from(0)
     passes.models.append(attached)
     found = Attached(comm, passes, attached)
+    found.watchdog.set_limits(warn_s, abort_s)
     if sync_batchnorm:
         from hpctrain.models.synced_norm import sync_batch_norms
 

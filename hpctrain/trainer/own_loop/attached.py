@@ -16,6 +16,7 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.trainer.own_loop.apart import take_new
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.before_update import FiniteOnly, require_own, require_ready
+from hpctrain.trainer.own_loop.ddp_refusal import refuse_ddp_wrappers
 from hpctrain.trainer.own_loop.door import Door
 from hpctrain.trainer.own_loop.passes import At, Passes
 from hpctrain.trainer.own_loop.together import each
@@ -53,6 +54,7 @@ class Attached(Door):
             self._optimizers[-1].register_step_post_hook(self._after_update),
         ):
             self.undo.callback(hook.remove)
+        self.undo.enter_context(refuse_ddp_wrappers(model.given, self._optimizers[-1]))
 
     @property
     def flat(self) -> FlatModel:
@@ -150,31 +152,29 @@ class Attached(Door):
 
         return gather_rows(self._comm, rows, self._passes)
 
-    def join(self) -> None:
-        """Collective. As `Door.join`.
-
-        Raises:
-            NonFinite: a GPU has left the last update out.
-        """
-        super().join()
-        self._finite_only.require_last()
-
     def _come(self, at: At) -> None:
         self._passes.meet(at)
 
-    def _end(self, *, together: bool) -> None:
-        """Collective with `together`: parameters, buffers and the optimiser become equal.
+    def _wait_for_all(self) -> None:
+        """Collective. Wait until all ranks have left their loop.
 
-        A rank that left its loop early took part in the others' passes with nothing, and takes over
-        what they end with. Running statistics become their mean, and other buffers rank 0's.
+        A rank that left early takes part in the others' passes with zero gradients, and then takes
+        over the parameters and the optimizer state that they end with.
+
+        Raises:
+            NonFinite: a GPU has skipped the last update.
         """
-        missed = self._passes.leave() if together else 0
+        missed = self._passes.leave()
+        behind = [int(text) for text in self._model.comm.allgather_bytes(str(missed).encode())]
+        if any(behind):
+            self._model.take_from(behind.index(min(behind)))
+        self._finite_only.require_last()
+
+    def _end(self, *, together: bool) -> None:
+        """Collective with `together`: float buffers become their mean, the others rank 0's."""
         self._passes.models.remove(self._model)
         self.undo.close()
         if together:
-            behind = [int(text) for text in self._model.comm.allgather_bytes(str(missed).encode())]
-            if any(behind):
-                self._model.take_from(behind.index(min(behind)))
             for name, buffer in self._model.flat.buffers.items():
                 if buffer.is_floating_point() or buffer.is_complex():
                     buffer.copy_(summed(self._comm, buffer) / self.size)

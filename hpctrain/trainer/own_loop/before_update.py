@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
+from hpctrain.trainer.own_loop.ddp_refusal import require_no_ddp
 from hpctrain.trainer.own_loop.passes import Passes
 from hpctrain.trainer.own_loop.together import each
 from hpctrain.transport.host_memory import HostCopy
@@ -120,12 +121,7 @@ def require_own(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     Raises:
         UsageError: says how many they are, or what to give instead.
     """
-    if isinstance(model, nn.parallel.DistributedDataParallel) and model.process_group.size() > 1:
-        raise UsageError(
-            "the model is in DistributedDataParallel, which sums the gradients of all ranks "
-            "itself. Leave that wrapper out: hpctrain takes its place. To keep it, take "
-            "hpctrain.track(model, optimizer)"
-        )
+    require_no_ddp(model)
     known = {id(parameter) for parameter in model.parameters()}
     strangers = [p for g in optimizer.param_groups for p in g["params"] if id(p) not in known]
     if strangers:

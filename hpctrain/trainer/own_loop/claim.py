@@ -9,9 +9,11 @@ from pathlib import Path
 from weakref import WeakKeyDictionary
 
 from hpctrain.errors import UsageError
+from hpctrain.runs.claim.choice import RUNS, has_checkpoint, newest_unfinished
 from hpctrain.runs.claim.opening import claimed
+from hpctrain.runs.folder import shortest_path
 from hpctrain.runs.naming import name_for
-from hpctrain.trainer.own_loop.variables import OUT
+from hpctrain.trainer.own_loop.variables import OUT, start_folder
 from hpctrain.transport.communicator import Communicator
 
 _TAKEN: WeakKeyDictionary[Communicator, set[str | None]] = WeakKeyDictionary()
@@ -47,6 +49,26 @@ class Claim:
             )
         self.script = Path(sys.argv[0]).stem or "python"
         self.held = ExitStack()
-        folder = None if named is None else Path(named)
-        self.run = self.held.enter_context(claimed(name_for(self.script), folder, "auto", comm))
+        name, start = name_for(self.script), Path.cwd() if by_hand else start_folder()
+        folder = None if named is None else start / os.path.expanduser(named)
+        if comm.rank == 0:  # the others learn the folder from it
+            folder = _begun_elsewhere(name, folder, start) or folder
+        self.run = self.held.enter_context(
+            claimed(
+                name, folder and shortest_path(folder), "auto", comm, shortest_path(start / RUNS)
+            )
+        )
         taken_before.add(named)
+
+
+def _begun_elsewhere(name: str, folder: Path | None, start: Path) -> Path | None:
+    """Return the run if it lies below the present working directory instead of `start`. Local.
+
+    Release 0.2.0 began runs there if the script had changed its working directory.
+    """
+    if folder is None:
+        return None if newest_unfinished(name, start / RUNS) else newest_unfinished(name, RUNS)
+    if not folder.is_relative_to(start) or has_checkpoint(folder):
+        return None
+    relative = folder.relative_to(start)
+    return relative if has_checkpoint(relative) else None

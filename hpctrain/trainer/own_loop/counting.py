@@ -33,6 +33,10 @@ class Loops:
         """How many loops are under way."""
         self.done = 0
         """Numbers that are done, but for those with a loop inside."""
+        self.idle = 0
+        """Epochs that have read none of the tracked loaders."""
+        self.was_idle = False
+        """Whether the last epoch was one of them."""
         self.gives = False
         """Whether the script had something to do since it was started."""
 
@@ -60,11 +64,15 @@ class Loops:
 
     def state(self) -> State:
         """For a checkpoint."""
-        return State(counters={"numbers": " ".join(map(str, self._at)), "done": self.done})
+        state = State(counters={"numbers": " ".join(map(str, self._at)), "done": self.done})
+        if self.idle:
+            state.counters |= {"idle": self.idle, "was_idle": self.was_idle}
+        return state
 
     def load_state(self, state: State) -> None:
         """Go on there; the loaders have their states already."""
         counters = state.counters
+        self.idle, self.was_idle = int(counters.get("idle") or 0), bool(counters.get("was_idle"))
         if "numbers" in counters:
             numbers = [int(text) for text in str(counters["numbers"]).split()]
             self.done = int(counters["done"] or 0)

@@ -3,29 +3,34 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakMethod
 
 from torch import nn
 
-from hpctrain.errors import EXIT_COMPLETE, UsageError
+from hpctrain.errors import EXIT_COMPLETE, UsageError, say
 from hpctrain.trainer.own_loop import exit_code
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.model import Model
 from hpctrain.trainer.own_loop.passes import At
+from hpctrain.trainer.own_loop.script_watchdog import ScriptWatchdog
 from hpctrain.trainer.own_loop.this_rank import all_ranks
 from hpctrain.trainer.own_loop.values import from_root, give_state, mean_over, sum_over
 from hpctrain.transport.abort import AbortGuard, exit_code_of
 from hpctrain.transport.communicator import Communicator
+from hpctrain.units import argument_seconds
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
     from hpctrain.trainer.own_loop.tracking import Tracking
+
+log = logging.getLogger(__name__)
 
 
 class Door:
@@ -44,15 +49,23 @@ class Door:
         self.has_samples = True
         """Whether this rank has a share of the batch that `hpctrain.share` gave last."""
         self._comm, self._left = comm, False
+        self._is_joined = False
         self.model = model
         self._script = script_on(comm)
         self._script.doors.append(self)
+        self.watchdog = self._script.start_watchdog(comm)
         if self._script.guard:
             exit_code.watch()
             atexit.register(self._at_exit)
 
     def _come(self, at: At) -> None:
         """Collective. All ranks are about to come to this place, or none goes on."""
+        tracking = self._script.tracking
+        self.watchdog.beat(tracking.step if tracking else 0, at.words)
+
+    def _wait_for_all(self) -> None:
+        """Collective. Called when this rank has finished its training, before the last save."""
+        self._come(At.LEAVING)
 
     def _end(self, *, together: bool) -> None:
         """Leave the loop; collective with `together`: then all ranks have the same model."""
@@ -98,6 +111,7 @@ class Door:
         every: str | float = "10m",
         keep: int = 2,
         walltime: str | float | None = None,
+        abort_s: str | float | None = None,
         **objects: Any,
     ) -> None:
         """Collective. From now on the script saves, stops in time, and goes on where it was.
@@ -118,11 +132,13 @@ class Door:
                 "sync.track was called already. Give it all objects at once; where a script trains "
                 "several times, call sync.join() at the end of each training"
             )
+        self.watchdog.set_limits(abort_s=argument_seconds("sync.track(abort_s=...)", abort_s))
         tracking = Tracking(
             self._comm,
             [door.model for door in self._script.doors],
             objects,
             lambda: self._come(At.NEXT),
+            self.watchdog,
             out=out,
             every=every,
             keep=keep,
@@ -137,7 +153,8 @@ class Door:
         """Local. Numbers of this step for `hpctrain status`, `watch` and `report`.
 
         Any rank may call it, any number of times, also in an evaluation: it sends nothing and waits
-        for nobody. Each line of metrics.jsonl has the means over all calls since the one before.
+        for nobody. A value that is recorded at every step is averaged over the steps of a line of
+        metrics.jsonl; any other value appears at its own step. No line spans two epochs.
 
         Args:
             samples: Their weight in the mean.
@@ -173,35 +190,73 @@ class Door:
         return numbers if self.rank else noting_held_over(numbers, sys._getframe(1))
 
     def join(self) -> None:
-        """Collective. End: afterwards the model is equal on all ranks.
+        """Collective. End the training: save it, and make the model equal on all ranks.
 
         A rank that has fewer batches than others comes here first.
+
+        Raises:
+            NonFinite: the model or the optimizer holds inf or NaN, or a GPU has skipped the last
+                update because of it.
+            WriteError: the last checkpoint could not be written.
         """
-        if not self._left:
-            self._leave(EXIT_COMPLETE, together=True)
+        if self._left or self._is_joined:
+            return
+        error = sys.exc_info()[1]
+        may_fail = error is not None and not isinstance(error, (StopIteration, SystemExit))
+        if self._script.guard and self._script.tracking and (may_fail or exit_code.noted()):
+            # Called from a `finally` or `except` block. Whether the run is complete shows when the
+            # script ends or begins its next training; saving now would mark its loops as done.
+            self._wait_for_all()
+            self._end(together=True)
+            self._is_joined = True
+        else:
+            self._complete()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self._left:
+            return
         if error is None:
-            self.join()
-        elif not self._left:
+            self._complete()
+        elif code := exit_code_of(error):
             if isinstance(error, SystemExit):
-                self._end_others(exit_code_of(error))
-            self._leave(exit_code_of(error), together=False)
+                self._end_others(code)
+            self._leave(code)
+        else:  # sys.exit(0)
+            self._complete()
 
     def _at_exit(self) -> None:
         """Collective. Join for a script that did not; one that fails ends all ranks."""
         if code := exit_code.noted():
             self._end_others(code)
-            self._leave(code, together=False)
-        else:
-            self.join()
+            self._leave(code)
+            return
+        try:
+            self._complete()
+        except Exception as error:  # Python would print it, and exit with 0
+            assert self._script.guard is not None
+            self._script.guard.abort_for(error)
 
-    def _leave(self, code: int, *, together: bool) -> None:
-        """As `_end`. The last door that closes ends the tracking."""
-        self._end(together=together)
+    def _complete(self) -> None:
+        """Collective. End after a complete training; the last door of a script saves it."""
+        script = self._script
+        try:
+            if not self._is_joined:
+                self._wait_for_all()
+            if script.tracking and script.doors == [self]:
+                script.tracking.finish()
+        except Exception as error:
+            log.info("%s: %s", type(error).__name__, error)
+            self._leave(exit_code_of(error))
+            raise
+        self._leave(EXIT_COMPLETE)
+
+    def _leave(self, code: int) -> None:
+        """Remove the hooks; collective where the code is 0. The last door ends the tracking."""
+        if not self._is_joined:
+            self._end(together=code == EXIT_COMPLETE)
         self._left = True
         atexit.unregister(self._at_exit)
         self._script.doors.remove(self)
@@ -222,12 +277,30 @@ class Script:
         self.tracking: Tracking | None = None
         self.guard: AbortGuard | None = None
         """Ends all ranks, where these are all that the launcher started."""
+        self._watchdog: ScriptWatchdog | None = None
+
+    def start_watchdog(self, comm: Communicator) -> ScriptWatchdog:
+        """Return the watchdog that all doors share; the first call starts it. Collective."""
+        if self._watchdog is None:
+            abort: Callable[[int], object] = os._exit
+            self._watchdog = ScriptWatchdog(comm, self.guard.abort if self.guard else abort)
+            if self.guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:
+                say(self._watchdog.note)
+        return self._watchdog
+
+    def beat(self, step: int, phase: str) -> None:
+        """Report to the watchdog where the loop is. Local."""
+        if self._watchdog:
+            self._watchdog.beat(step, phase)
 
     def end(self, code: int) -> None:
-        """End the tracking, if any; collective where the script is complete, else local."""
+        """End the tracking, if any, and the watchdog; collective where the code is 0."""
         if self.tracking:
             self.tracking.end(code)
             self.tracking = None
+        if self._watchdog:
+            self._watchdog.silence() if code else self._watchdog.close()
+            self._watchdog = None
 
     def cut_short(self, code: int) -> None:
         """This rank is about to end all. Local."""
@@ -255,3 +328,12 @@ def ranks_for(comm: Communicator | None) -> Communicator:
         script.guard = mpi.guard()
         script.guard.before_abort.append(script.cut_short)
     return comm
+
+
+def finish_joined(comm: Communicator) -> None:
+    """Complete the trainings that were joined while an exception was being handled. Collective.
+
+    The script is beginning another training, so it has caught that exception.
+    """
+    for door in [door for door in script_on(comm).doors if door._is_joined]:
+        door._complete()

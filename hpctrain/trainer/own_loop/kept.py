@@ -57,6 +57,7 @@ class Kept:
     ) -> None:
         self._name, self._kept, self._comm, self._replicas = name, kept, comm, replicas
         self._like = {tuple(parameter.shape): parameter for parameter in spread}
+        self.is_optimizer = hasattr(kept, "param_groups")
 
     def state(self) -> State:
         """Numbers and text as one JSON counter, tensors beside it: rank 0's, and what differs."""

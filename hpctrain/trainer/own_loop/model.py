@@ -30,6 +30,8 @@ class Model:
     """What brings the ranks' gradients or parameters together, for env.json."""
     replicas: Replicas | None = None
     """Which ranks hold equal parameters; None: all of them."""
+    may_recover = False
+    """Whether a leader restores this replica if it holds inf or NaN."""
 
     def __init__(
         self,

@@ -9,6 +9,7 @@ with nothing: in `step()`, or when it has left its loop.
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
 from threading import get_ident
@@ -23,10 +24,10 @@ from hpctrain.errors import UsageError, say
 from hpctrain.trainer.own_loop.apart import seed_apart
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.loss_graph import remark_on_loss
+from hpctrain.trainer.own_loop.script_watchdog import NEXT_BATCH
 from hpctrain.trainer.own_loop.second_order import differentiable, with_graph
 from hpctrain.trainer.own_loop.values import fingerprint
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.watchdog import Watchdog
 
 
 class At(enum.IntEnum):
@@ -46,7 +47,7 @@ class At(enum.IntEnum):
     LEAVING = "sync.join()"
     VALUE = "sync.mean(), sum(), gather() or broadcast()"
     CHECK = "optimizer.step()"
-    NEXT = "the next batch or step of the loop"
+    NEXT = NEXT_BATCH
     GATHERED = "the gradient of sync.gather()"
     DERIVING = "a derivative of the gradients"
 
@@ -62,13 +63,18 @@ class Passes:
 
     Args:
         comm: The ranks that hold the same parameters.
-        warn_s: Who waits for whom is said after so long.
+        beat: Reports a step number and a phase to the watchdog.
         everybody: All ranks of the loop: more of them where several hold a model together.
         sums: Whether the ranks' gradients are added up, not averaged.
     """
 
     def __init__(
-        self, comm: Communicator, warn_s: float, everybody: Communicator, *, sums: bool = False
+        self,
+        comm: Communicator,
+        beat: Callable[[int, str], None],
+        everybody: Communicator,
+        *,
+        sums: bool = False,
     ) -> None:
         self._comm, self.sums = comm.duplicate(), sums
         self._whole = everybody.size / comm.size
@@ -77,9 +83,7 @@ class Passes:
         self._end_draws = seed_apart(everybody)
         # Of this thread, and GPUs have threads of their own.
         self._equal = HERE.equal if comm is everybody else None
-        self._watchdog = Watchdog(
-            comm, (), warn_s, None, say, abort=_go_on, heartbeat_s=min(5.0, warn_s / 4)
-        )
+        self._beat = beat
         self.models: list[AttachedModel] = []
         self.rounds = 0
         """How often gradients were averaged."""
@@ -111,7 +115,7 @@ class Passes:
             looks = self.rounds < _LOOKS and not self.divided and not gradient.is_sparse
             if looks and gradient.any():
                 self._seen = int.from_bytes(fingerprint([gradient])[:3], "little")
-            self._watchdog.beat(self.rounds, "backward()")
+            self._beat(self.rounds, "backward()")
             asks = self.looks_at_loss and self.rounds < _LOOKS
             if asks and (remark := remark_on_loss(self._thread, self._comm.size)):
                 self.looks_at_loss = False
@@ -161,7 +165,7 @@ class Passes:
         Raises:
             UsageError: on all ranks, where they came from places that do not fit.
         """
-        self._watchdog.beat(self.rounds, at.words)
+        self._beat(self.rounds, at.words)
         said = np.zeros(_MODELS, dtype=np.int64)
         said[at] = 1
         said[_SEEN], said[_SEEN_SQ] = self._seen, self._seen**2
@@ -191,7 +195,7 @@ class Passes:
             self._average(counted, here, said[_MODELS:].tolist())
             self.rounds += 1
             self._compare(int(said[_SEEN]), int(said[_SEEN_SQ]))
-        self._watchdog.beat(self.rounds, "the loop")
+        self._beat(self.rounds, "the loop")
         return places
 
     def finish_step(self) -> None:
@@ -212,10 +216,6 @@ class Passes:
         """Forget these ranks; collective with `together`."""
         RUNNING[:] = [pair for pair in RUNNING if pair[1] is not self]
         self._end_draws(together)
-        if together:
-            self._watchdog.close()
-        else:
-            self._watchdog.silence()
 
     def _end(self) -> None:
         self.unfinished = False
@@ -285,10 +285,6 @@ RUNNING: list[tuple[Communicator, Passes]] = []
 def passes_over(comm: Communicator) -> Passes | None:
     """Local. Where models are attached over these ranks."""
     return next((passes for known, passes in RUNNING if known is comm), None)
-
-
-def _go_on(_: int) -> None:
-    """A loop of one's own may stand still for hours while one rank evaluates."""
 
 
 def at_end_of_pass(call: Any) -> None:

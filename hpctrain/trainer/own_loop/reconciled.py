@@ -36,15 +36,17 @@ from hpctrain.sync.trigger import Elapsed
 from hpctrain.trainer.build_rules import make_rules
 from hpctrain.trainer.own_loop.apart import seed_apart
 from hpctrain.trainer.own_loop.before_update import inside_scaler, require_own
-from hpctrain.trainer.own_loop.door import Door, ranks_for
+from hpctrain.trainer.own_loop.ddp_refusal import refuse_ddp_wrappers
+from hpctrain.trainer.own_loop.door import Door, finish_joined, ranks_for
 from hpctrain.trainer.own_loop.model import Model
 from hpctrain.trainer.own_loop.passes import At
+from hpctrain.trainer.own_loop.script_watchdog import ROUND
 from hpctrain.trainer.own_loop.sharded_model import LocalParts, over_ranks
 from hpctrain.trainer.own_loop.together import each, follow_layout, together
-from hpctrain.trainer.own_loop.uneven import StepsWatch
 from hpctrain.trainer.own_loop.values import same_optimizer, summed
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.levels import Levels
+from hpctrain.units import argument_seconds
 
 
 def reconcile(
@@ -52,6 +54,7 @@ def reconcile(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     *rules: SyncConfig,
     comm: Communicator | None = None,
+    abort_s: str | float | None = None,
 ) -> Reconciled:
     """Collective. From now on every rank trains on its own, and the rules reconcile what they have.
 
@@ -65,11 +68,14 @@ def reconcile(
         rules: Tables of hpctrain.sync, such as `Average(every=8)` or `Leader(every=8)`; the
             innermost scope first.
         comm: The ranks; default: all that the launcher started.
+        abort_s: As for `hpctrain.attach`.
 
     Raises:
         UsageError: a rule needs what a loop of one's own does not tell.
     """
+    limit_s = argument_seconds("reconcile(abort_s=...)", abort_s)
     comm, optimizer = ranks_for(comm), together(optimizer)
+    finish_joined(comm)
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(
             "replicas meet in optimizer.step(): hpctrain.reconcile(model, optimizer, "
@@ -85,7 +91,9 @@ def reconcile(
                 f"reconcile(..., {type(rule).__name__}(...), ...): this rule would take the moves "
                 "of those after it for work of the ranks: put it last"
             )
-    return Reconciled(model, optimizer, rules, comm)
+    reconciled = Reconciled(model, optimizer, rules, comm)
+    reconciled.watchdog.set_limits(abort_s=limit_s)
+    return reconciled
 
 
 _TAKEN_OVER = 100
@@ -151,8 +159,9 @@ class Reconciled(Door, Model):
         """Steps that other optimizers of the model made since this one's last."""
         Model.__init__(self, model, optimizer)
         Door.__init__(self, comm, self)
-        guard = self._script.guard
-        self._watch = StepsWatch(comm, guard.abort if guard else None)
+        self.watchdog.has_replicas = True
+        self.may_recover = self._rules.mends
+        self._ddp_refusal = refuse_ddp_wrappers(model, self._optimizers[-1])
 
     def tally(self) -> dict[str, Any]:
         return {"sync": self._rules.tally()}
@@ -205,7 +214,7 @@ class Reconciled(Door, Model):
     @contextmanager
     def average(self) -> Iterator[None]:
         """Collective. Inside the block the model is the average of all replicas, for evaluation."""
-        self._watch.at(self._step, "sync.average()")
+        self.watchdog.beat(self._step, "sync.average()")
         own_N = self._vector.pack().clone()
         self._take_average()
         try:
@@ -215,20 +224,17 @@ class Reconciled(Door, Model):
             self._vector.unpack(met=False)
 
     def _come(self, at: At) -> None:
-        self._watch.at(self._step, at.words)
+        self.watchdog.beat(self._step, at.words)
 
     def _end(self, *, together: bool) -> None:
         """Collective with `together`: the model becomes the average of all replicas."""
         super()._end(together=together)
         for hook in self._hooks:
             hook.remove()
+        self._ddp_refusal.close()
         if together:
-            self._watch.at(self._step, "sync.join()")
             self._rules.finish_pending()
             self._take_average()
-            self._watch.close()
-        else:
-            self._watch.silence()
         self._end_draws(together)
 
     def _take_average(self) -> None:
@@ -260,7 +266,7 @@ class Reconciled(Door, Model):
         if self._idle:
             self._loss = 0.0, 0.0
         self._step += 1
-        self._watch.at(self._step)
+        self.watchdog.beat(self._step, ROUND)
         loss_sum, samples = self._loss or (0.0, 1.0)
         seconds = time.monotonic() - self._began_s
         lr = float(self.optimizer.param_groups[0]["lr"])
@@ -276,6 +282,7 @@ class Reconciled(Door, Model):
         self._updating = False
         with torch.no_grad():
             self._rules.after_update(self._at)
+        self.watchdog.beat(self._step, "the loop")
         self._loss = None
         self._steps_of_others = 0
 

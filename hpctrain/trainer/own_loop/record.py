@@ -1,13 +1,17 @@
-"""Lines of the record for a loop of one's own: `track.record(loss=loss, f1=f1)`.
+"""Metrics of a custom training loop: `track.record(loss=loss, f1=f1)`.
 
-What a rank tells is added up where it lies, on a GPU without waiting for it. Every few steps the
-sums of all ranks travel in one small reduction, and nobody waits for that until the next begins.
+Each rank adds up its values per step, on a GPU without synchronizing. After a window of a few steps
+one small non-blocking all-reduce adds the windows of all ranks, and rank 0 writes the lines.
+
+A value that is recorded at every step is averaged over the steps since the previous line. Any other
+value, such as a validation accuracy, gets a line at its own step. No line spans two epochs.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from numbers import Real
 from typing import Any
 
@@ -19,23 +23,56 @@ from hpctrain.clock import Every, Reached, Stand
 from hpctrain.errors import UsageError
 from hpctrain.runs.recording.journal import Journal
 from hpctrain.transport.communicator import Communicator, Handle
+from hpctrain.transport.host_memory import HostCopy
 
 _COLUMNS = ("loss", "accuracy")
 """Names that have a field of their own in a line; the others stand under `metrics`."""
+_GPU_LAG_STEPS = 2
+"""A window's values are read so many steps after it closes, when the GPU has computed them."""
 
-Told = dict[str, tuple[Tensor | float, float]]
-"""By name: the sum of values times weights, and the sum of weights."""
+Sums = dict[str, tuple[Any, float]]
+"""By name: the sum of values times weights (a float, or a tensor on a GPU), and of the weights."""
 
 
-class Lines:
-    """Writes a step's line now and then. Collective to make.
+@dataclass
+class _Row:
+    """One step of a window."""
+
+    reached: Stand
+    lr: float | None
+    sums: Sums = field(default_factory=dict)
+    ends_epoch: bool = False
+
+
+@dataclass
+class _Window:
+    """Consecutive steps whose values are reduced together."""
+
+    rows: dict[int, _Row]
+    """By the number of steps since the previous window; row 0 has late values of its last step."""
+    fields: dict[str, Any]
+    """Timing and batch size, which all lines of the window share."""
+    n_steps: int
+    bytes_sent: list[float]
+    """Inside nodes and between nodes."""
+    gpu_totals: HostCopy | None = None
+    """The totals that are tensors, in the order of the rows."""
+    lag_steps: int = 0
+    """Steps to wait before the all-reduce starts."""
+    is_written: bool = False
+
+
+class MetricLogger:
+    """Reduces recorded values over the ranks and writes the step lines. Collective to create.
 
     Args:
         comm: The ranks.
         journal: Takes the lines, on rank 0.
-        every: Steps from one line to the next.
-        own: Gives more fields of a line, such as the step size.
+        every: Steps in a window.
+        more_fields: Returns further fields of a line, such as the exchange's statistics.
         reached: How far the loop is when it begins.
+        in_step: Whether the ranks wait for each other at every step anyway.
+        on_gpu: Whether the model is on a GPU; equal on all ranks.
     """
 
     def __init__(
@@ -43,34 +80,33 @@ class Lines:
         comm: Communicator,
         journal: Journal,
         every: int,
-        own: Callable[[], Mapping[str, Any]],
+        more_fields: Callable[[], Mapping[str, Any]],
         reached: Reached,
+        *,
+        in_step: bool,
+        on_gpu: bool,
     ) -> None:
-        self._comm, self._journal, self._own = comm.duplicate(), journal, own
+        self._comm, self._journal, self._more_fields = comm.duplicate(), journal, more_fields
+        self._every, self._in_step, self._on_gpu = every, in_step, on_gpu
         self._due = Every(every)
         self._due.due(reached.step)
         self._names = list(_COLUMNS)
-        """Those that all ranks know."""
-        self._told: Told = {}
-        self._copied: Told = {}
-        """On their way from a GPU to the host."""
-        self._there: torch.cuda.Event | None = None
-        self._line: dict[str, Any] = {}
-        """The one under way, until it is written."""
-        self._sent: tuple[np.ndarray, Handle] | None = None
-        """Rows of its message: (whether a rank has new names, 0), (bytes inside nodes, and between
-        them), and for each name what `Told` has."""
-        self._written: tuple[int, dict[str, float]] = -1, {}
-        """Step and means of the line before."""
-        self._first = reached.step + 1
-        """The first step has a line too."""
-        self._before = reached.step, reached.samples, time.monotonic()
+        """The names that all ranks know."""
+        self._pending: Sums = {}
+        """Recorded since the last call of `step`."""
+        self._rows: dict[int, _Row] = {}
+        self._epoch: object = None
+        self._closed: _Window | None = None
+        self._reducing: tuple[_Window, np.ndarray, Handle] | None = None
+        self._last_line: tuple[int, dict[str, float]] = -1, {}
+        self._first_step = reached.step + 1
+        self._start = reached.step, reached.samples, time.monotonic()
         self._samples, self._batch = reached.samples, 0
         self._bytes = self._bytes_sent()
 
     def add(self, values: Mapping[str, Any], samples: float) -> None:
-        """Local. Numbers for the next line, as `Door.record` takes them; never waits for a GPU."""
-        told: Told = {}
+        """Add values to the present step, as `Door.record` takes them. Local; no GPU sync."""
+        sums: Sums = {}
         for name, value in values.items():
             if isinstance(value, Tensor) and value.numel() == 1:
                 number = value.detach().reshape(()).double() if value.is_cuda else value.item()
@@ -81,113 +117,159 @@ class Lines:
                     f"record({name}=...) takes a number or a tensor of one element; got "
                     f"{value!r:.60}. Give each number a name of its own"
                 )
-            told[name] = number * samples, samples
-        self._told = _added(self._told, told)
+            sums[name] = number * samples, samples
+        _accumulate(self._pending, sums)
 
-    def step(self, reached: Reached) -> None:
-        """Collective, once a step. Begin a line where one is due, and write one that is there."""
-        self._see(reached)
-        if self._due.due(reached.step) or reached.step == self._first > self._before[0]:
-            self._hear()  # began so many steps ago
-            self._send(reached, self._ready())
-        elif self._line and self._sent and self._sent[1].test():
-            self._write()
+    def discard_pending(self) -> None:
+        """Forget the values that were added since the last step. Local."""
+        self._pending = {}
 
-    def finish(self, reached: Reached) -> None:
-        """Collective. Write all that was told up to here."""
-        self._see(reached)
-        self._hear()
-        told = _added(self._ready(), self._ready())
-        names = {name for known in self._comm.allgather_json(list(told)) for name in known}
-        if names or reached.step > self._before[0]:
-            self._names = sorted(names)
-            self._send(reached, told)
-            self._hear()
+    def step(self, reached: Reached, lr: float | None, epoch: object, *, complete: bool) -> None:
+        """Assign the pending values to a step, and advance the reductions. Collective.
 
-    def _see(self, reached: Reached) -> None:
-        """Local. The last batch of an epoch is smaller, so a line has the largest of its steps."""
+        Args:
+            reached: The step that has just ended.
+            lr: Its learning rate.
+            epoch: Any value that changes when a new epoch begins.
+            complete: False if more values may follow for this step, as after an epoch's last batch.
+        """
+        self._assign(reached, lr).ends_epoch |= epoch != self._epoch
+        self._epoch = epoch
+        is_first = reached.step == self._first_step > self._start[0]
+        if complete and (self._due.due(reached.step) or is_first):
+            self._start_reduction()
+            self._closed = self._close_window(reached)
+        elif self._in_step:
+            self._finish_reduction()  # all ranks have started it, so this does not wait long
+        elif self._reducing and self._comm.rank == 0:
+            window, message, handle = self._reducing
+            if handle.test() and not message[0, 0]:
+                self._write(window, message, [])
+        if self._closed:
+            self._closed.lag_steps -= 1
+            if self._closed.lag_steps < 0:
+                self._start_reduction()
+
+    def flush(self, reached: Reached, lr: float | None) -> None:
+        """Write everything that was recorded up to here. Collective."""
+        self._assign(reached, lr)
+        self._start_reduction()
+        has_news = reached.step > self._start[0] or any(row.sums for row in self._rows.values())
+        if any(self._comm.allgather_json(has_news)):
+            self._closed = self._close_window(reached)
+            self._start_reduction()
+        self._finish_reduction()
+
+    def _assign(self, reached: Reached, lr: float | None) -> _Row:
+        # The last batch of an epoch is smaller, so a line has the largest batch of its window.
         self._batch = max(self._batch, reached.samples - self._samples)
         self._samples = reached.samples
+        stand = Stand(reached.step, reached.samples, reached.epoch)
+        index = min(reached.step - self._start[0], self._every)
+        row = self._rows.setdefault(index, _Row(stand, lr))
+        row.reached, row.lr = stand, lr
+        _accumulate(row.sums, self._pending)
+        self._pending = {}
+        return row
 
-    def _ready(self) -> Told:
-        """Local. What was told, on a GPU up to the line before: that is in the host's memory."""
-        told, self._told = self._told, {}
-        ready, self._copied = self._copied, {}
-        if self._there is not None:
-            self._there.synchronize()
-            self._there = None
-        for name, (total, weight) in list(told.items()):
-            if isinstance(total, Tensor):
-                self._copied[name] = total.to("cpu", non_blocking=True), weight
-                del told[name]
-        if self._copied:
-            self._there = torch.cuda.Event()
-            self._there.record()
-        return _added(ready, told)
-
-    def _send(self, reached: Reached, told: Told) -> None:
-        """Collective. Add up a line's numbers over the ranks, without waiting."""
-        later = {name: told.pop(name) for name in told.keys() - set(self._names)}
-        self._told = _added(later, self._told)  # until all ranks know these names
-        here = {name: (float(total), weight) for name, (total, weight) in told.items()}
-        sums = [here.get(name, (0.0, 0.0)) for name in self._names]
-        bytes_before, self._bytes = self._bytes, self._bytes_sent()
-        message = np.array([(bool(later), 0), self._bytes - bytes_before, *sums], np.float64)
-        step, samples, now = reached.step, reached.samples, time.monotonic()
-        steps, passed = max(step - self._before[0], 1), now - self._before[2]
-        seen = samples - self._before[1]
-        self._before = step, samples, now
-        line = {
-            "reached": Stand(step, samples, reached.epoch),
-            "steps": steps,
-            "step_s": passed / steps,
-            "samples_per_s": seen / passed if seen else None,
+    def _close_window(self, reached: Reached) -> _Window:
+        step, samples, now_s = reached.step, reached.samples, time.monotonic()
+        n_steps, passed_s = max(step - self._start[0], 1), now_s - self._start[2]
+        n_samples = samples - self._start[1]
+        fields = {
+            "step_s": passed_s / n_steps,
+            "samples_per_s": n_samples / passed_s if n_samples else None,
             "batch_global": self._batch or None,
             "bytes_source": self._comm.ledger.source,
-            **self._own(),
+            **self._more_fields(),
         }
-        self._batch = 0
-        self._line = line if self._comm.rank == 0 else {}
-        self._sent = message, self._comm.iallreduce(message)
+        bytes_before, self._bytes = self._bytes, self._bytes_sent()
+        window = _Window(self._rows, fields, n_steps, (self._bytes - bytes_before).tolist())
+        self._rows, self._batch, self._start = {}, 0, (step, samples, now_s)
+        totals = [total for row in window.rows.values() for total, _ in row.sums.values()]
+        if tensors := [total for total in totals if isinstance(total, Tensor)]:
+            window.gpu_totals = HostCopy(torch.stack([t.to(tensors[0].device) for t in tensors]))
+        window.lag_steps = _GPU_LAG_STEPS if self._on_gpu else 0
+        return window
 
-    def _hear(self) -> None:
-        """Collective. Wait for the line under way, if any, and learn new names."""
-        if self._sent is None:
+    def _start_reduction(self) -> None:
+        """Start the all-reduce of the closed window, if there is one. Collective.
+
+        The message has shape (2 + (every + 1) * names, 2): whether a rank has new names, the bytes
+        sent, and the total and weight of each name in each row.
+        """
+        window, self._closed = self._closed, None
+        if window is None:
             return
-        message, handle = self._sent
-        handle.wait()
-        if self._line:
-            self._write()
-        self._sent = None
-        if message[0, 0]:
-            known = self._comm.allgather_json(list(self._told))
-            self._names = sorted({*self._names, *(name for names in known for name in names)})
+        self._finish_reduction()
+        copied = iter(window.gpu_totals.read().tolist() if window.gpu_totals else ())
+        columns = {name: column for column, name in enumerate(self._names)}
+        table = np.zeros((self._every + 1, len(columns), 2))
+        for index, row in window.rows.items():
+            sums, row.sums = row.sums, {}
+            for name, (total, weight) in sums.items():
+                pair = next(copied) if isinstance(total, Tensor) else total, weight
+                if name in columns:
+                    table[index, columns[name]] = pair
+                else:
+                    row.sums[name] = pair  # sent as text when the reduction has ended
+        has_new_names = any(row.sums for row in window.rows.values())
+        message = np.vstack([(has_new_names, 0), window.bytes_sent, table.reshape(-1, 2)])
+        self._reducing = window, message, self._comm.iallreduce(message)
 
-    def _write(self) -> None:
-        """Local, rank 0. The line under way has its numbers."""
-        assert self._sent is not None
-        line, self._line = self._line, {}
-        _, (intra, inter), *sums = self._sent[0].tolist()
-        told = zip(self._names, sums, strict=True)
-        means = {name: total / weight for name, (total, weight) in told if weight}
-        steps = line.pop("steps")
-        sent = {"bytes_sent_intra": round(intra / steps), "bytes_sent_inter": round(inter / steps)}
-        reached = line.pop("reached")
-        if reached.step == self._written[0]:  # such as an evaluation behind the last batch
-            means = self._written[1] | means
-        self._written = reached.step, dict(means)
+    def _finish_reduction(self) -> None:
+        """Wait for the all-reduce under way, if any, and write its lines. Collective."""
+        if self._reducing is None:
+            return
+        (window, message, handle), self._reducing = self._reducing, None
+        handle.wait()
+        new: list[tuple[int, Sums]] = []
+        if message[0, 0]:
+            own = [(index, row.sums) for index, row in window.rows.items() if row.sums]
+            new = [entry for of_rank in self._comm.allgather_json(own) for entry in of_rank]
+        if self._comm.rank == 0:
+            self._write(window, message, new)
+        self._names = sorted({*self._names, *(name for _, sums in new for name in sums)})
+
+    def _write(self, window: _Window, message: np.ndarray, new: list[tuple[int, Sums]]) -> None:
+        """Write the lines of a reduced window, unless they are written. Local, on rank 0."""
+        if window.is_written:
+            return
+        window.is_written = True
+        rows, last = window.rows, max(window.rows)
+        table = message[2:].reshape(self._every + 1, -1, 2).tolist()
+        known: list[Sums] = [dict(zip(self._names, pairs, strict=True)) for pairs in table]
+        reduced: dict[int, Sums] = {index: {} for index in rows}
+        for index, sums in [*enumerate(known), *new]:
+            weighted = {name: pair for name, pair in sums.items() if pair[1]}
+            _accumulate(reduced.get(index, reduced[last]), weighted)
+        of_steps = [set(sums) for index, sums in reduced.items() if index]
+        at_every_step = set.intersection(*of_steps) if of_steps else set()
+        intra, inter = (round(count / window.n_steps) for count in message[1])
+        fields = {"bytes_sent_intra": intra, "bytes_sent_inter": inter} | window.fields
+        since_line: Sums = {}
+        for index, row in rows.items():
+            _accumulate(since_line, reduced[index])
+            is_boundary = row.ends_epoch or not index or bool(since_line.keys() - at_every_step)
+            if (is_boundary and since_line) or index == last > 0:
+                self._write_line(row, since_line, fields)
+                since_line = {}
+
+    def _write_line(self, row: _Row, sums: Sums, fields: Mapping[str, Any]) -> None:
+        means = {name: total / weight for name, (total, weight) in sums.items()}
+        if row.reached.step == self._last_line[0]:  # such as an evaluation after the last save
+            means = self._last_line[1] | means
+        self._last_line = row.reached.step, dict(means)
         columns = {name: means.pop(name, None) for name in _COLUMNS}
-        self._journal.line(reached, **sent | columns | line, metrics=means or None)
+        self._journal.line(row.reached, **columns, **fields, lr=row.lr, metrics=means or None)
 
     def _bytes_sent(self) -> np.ndarray:
-        """Local. Inside nodes and between them, up to now."""
+        """Return the bytes sent so far inside nodes and between nodes, shape (2,). Local."""
         ledger = self._comm.ledger
         return np.array([ledger.bytes_sent_intra, ledger.bytes_sent_inter], np.float64)
 
 
-def _added(one: Told, other: Told) -> Told:
-    found = dict(one)
-    for name, (total, weight) in other.items():
-        before, weights = found.get(name, (0.0, 0.0))
-        found[name] = total + before, weight + weights
-    return found
+def _accumulate(sums: Sums, more: Sums) -> None:
+    for name, (total, weight) in more.items():
+        before, weights = sums.get(name, (None, 0.0))
+        sums[name] = total if before is None else before + total, weight + weights

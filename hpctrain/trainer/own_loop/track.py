@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from hpctrain.errors import UsageError
-from hpctrain.trainer.own_loop.door import Door, ranks_for, script_on
+from hpctrain.trainer.own_loop.door import Door, finish_joined, ranks_for, script_on
 from hpctrain.trainer.own_loop.model import Model
 from hpctrain.trainer.own_loop.this_rank import ddp_command
 from hpctrain.trainer.own_loop.together import each, together
@@ -31,6 +31,7 @@ def track(
     every: str | float = "10m",
     keep: int = 2,
     walltime: str | float | None = None,
+    abort_s: str | float | None = None,
     comm: Communicator | None = None,
     **objects: Any,
 ) -> Door:
@@ -45,11 +46,15 @@ def track(
             is attached or reconciled already keeps its door.
         optimizer: Of its parameters, or a list of several.
         out: The run folder, where `hpctrain run` or `submit` names none; default: the newest
-            unfinished runs/SCRIPT-NNN, or a new one. What it holds is continued.
+            unfinished runs/SCRIPT-NNN, or a new one. What it holds is continued. A relative path
+            starts at the directory in which the script was started.
         every: Time between two saves, such as 600 or "10m".
         keep: How many checkpoints stay.
         walltime: Save and stop before so much time has passed since the start, as "4h". SLURM's own
             limit is known without it.
+        abort_s: End the attempt with exit code 71 after so long without a step, such as "30m". By
+            default a live rank may be late for any time, unless the script has given its process
+            group a timeout.
         **objects: By any name: the loader, schedulers, a GradScaler, averaged models, anything with
             `state_dict()` and `load_state_dict()`.
         comm: The ranks; default: all that the launcher started.
@@ -61,7 +66,7 @@ def track(
     given = together(optimizer)
     gathers = getattr(each(given)[0], "gradient_state", None)  # Accelerate's says if it accumulates
     door = tracked(model, given, comm, lambda: not getattr(gathers, "sync_gradients", True))
-    door.track(out=out, every=every, keep=keep, walltime=walltime, **objects)
+    door.track(out=out, every=every, keep=keep, walltime=walltime, abort_s=abort_s, **objects)
     return door
 
 
@@ -80,6 +85,7 @@ def tracked(
         UsageError: the ranks do not train together, or the optimizer is of another model.
     """
     ranks = ranks_for(comm)
+    finish_joined(ranks)
     inner = unwrapped(model)
     doors = script_on(ranks).doors
     known = next((door for door in doors if unwrapped(door.model.given) is inner), None)
@@ -89,7 +95,10 @@ def tracked(
         _require_together(ranks)
     plain = together([*map(_plain, each(optimizer))])
     _require_trained(inner, plain)
-    return Door(ranks, Model(inner, plain, is_open))
+    door = Door(ranks, Model(inner, plain, is_open))
+    if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
+        door.watchdog.expect_ddp()
+    return door
 
 
 def unwrapped(model: nn.Module) -> nn.Module:

@@ -26,6 +26,8 @@ class TrackedLoader(ABC):
         """Called before each batch, when everything of the one before is done."""
         self.skip = 0
         """So many passes were done before this start: they are empty now."""
+        self.is_finished = False
+        """Whether training ended early in a previous start, so that all passes are empty."""
         self.done = 0
         """Passes that the script's loop has made in its present number."""
         self._looks: list[int] = []
@@ -76,6 +78,8 @@ class TrackedLoader(ABC):
 
     def _train(self) -> Iterator[Any]:
         """The batches of a pass that are still to be trained on."""
+        if self.is_finished:
+            return
         if self.skip:
             looked = bisect(self._looks, self.passes - self.skip) % 2
             self.skip -= 1

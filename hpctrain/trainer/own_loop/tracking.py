@@ -21,8 +21,8 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
+from hpctrain.clock import Stand
 from hpctrain.errors import (
-    EXIT_COMPLETE,
     EXIT_STOPPED,
     ConfigError,
     HpctrainError,
@@ -48,19 +48,23 @@ from hpctrain.trainer.own_loop.counting import Loops
 from hpctrain.trainer.own_loop.given_loader import GivenLoader
 from hpctrain.trainer.own_loop.kept import Entries, Kept
 from hpctrain.trainer.own_loop.model import Model
-from hpctrain.trainer.own_loop.record import Lines
+from hpctrain.trainer.own_loop.record import MetricLogger
 from hpctrain.trainer.own_loop.together import each
 from hpctrain.trainer.own_loop.tracked_loader import TrackedLoader
+from hpctrain.trainer.own_loop.uneven_loaders import UnevenLoaders
 from hpctrain.trainer.own_loop.values import from_root
 from hpctrain.trainer.own_loop.variables import WALLTIME
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.step_message import Maxima, StepMessage
-from hpctrain.units import seconds
+from hpctrain.transport.watchdog import Watchdog
+from hpctrain.units import argument_seconds
 
 log = logging.getLogger(__name__)
 
 _STANDS_STILL = 100
 """Batches for which a save waits, for an update or the loader whose batch came first."""
+_LOOP_ENDED = 100
+"""Sent in place of a reason to stop by a rank whose loop has ended; greater than all reasons."""
 
 _OWN = frozenset({"random", "loop"})
 """Parts of every checkpoint, beside the objects of the script."""
@@ -75,6 +79,7 @@ class Tracking:
         objects: What else is saved, by name: optimisers, schedulers, loaders, anything with a
             `state_dict`.
         meet: Called before each batch or step: all ranks come there, or none goes on.
+        watchdog: The script's watchdog.
         out: As `track` takes it, or claimed.
         every, keep, walltime: As `track` takes them.
     """
@@ -88,6 +93,7 @@ class Tracking:
         models: Sequence[Model | AttachedModel],
         objects: dict[str, Any],
         meet: Callable[[], object],
+        watchdog: Watchdog,
         *,
         out: str | os.PathLike[str] | Claim | None,
         every: str | float,
@@ -97,10 +103,12 @@ class Tracking:
         if keep < 1:
             raise UsageError(f"sync.track(keep={keep}): at least 1 checkpoint stays")
         config = CheckpointConfig(
-            every_s=_parse_seconds("every", every), keep=keep, on_error="continue"
+            every_s=argument_seconds("sync.track(every=...)", every), keep=keep, on_error="continue"
         )
         limits = [one for one in (walltime, os.environ.get(WALLTIME)) if one is not None]
-        walltime_s = min((_parse_seconds("walltime", one) for one in limits), default=None)
+        walltime_s = min(
+            (argument_seconds("sync.track(walltime=...)", one) for one in limits), default=None
+        )
         if taken := sorted(_OWN & objects.keys()):
             raise UsageError(f"sync.track({taken[0]}=...): hpctrain's own; take another name")
         self._optimizers = [one for model in models for one in each(model.optimizer)]
@@ -108,6 +116,7 @@ class Tracking:
         self._random = LoopRandomState(seed, comm)
         objects = self._with_optimizers(objects, models, comm)
         self._comm, self._models, self._meet = comm.duplicate(), models, meet
+        self._watchdog = watchdog
         self._replicas = next((model.replicas for model in models if model.replicas), None)
         self._message = StepMessage(comm.duplicate())
         self._looks = Looks(self._message, in_step=self._replicas is None)
@@ -140,7 +149,10 @@ class Tracking:
         """Batches or steps in a row that ended without an update."""
         self._saved: object = None
         """What `_place` was at the last save."""
+        self._updated = False
+        """Whether an optimizer has made a step since the last save."""
         self._ended = False
+        self._uneven = UnevenLoaders(self.loaders, self._comm)
         claim = out if isinstance(out, Claim) else Claim(comm, out)
         self._held = claim.held
         try:
@@ -183,15 +195,32 @@ class Tracking:
         """
         self._counts_epochs |= not stops and not self._loops.depth
         for number in self._loops.count(end):
-            if stops or not self.loaders:
+            if stops or not self.loaders or self._loops.was_idle:
                 self.between()
+            rounds = self._rounds
             try:
                 yield number
             except GeneratorExit:
                 exit_code.note_raised()
                 raise
+            if self.loaders and not stops:
+                self._end_epoch(idle=rounds == self._rounds)
         if not self._loops.depth:
-            self.save_last()
+            self._meet()
+            self.finish()
+
+    def _end_epoch(self, *, idle: bool) -> None:
+        """Local. An epoch in which no tracked loader was read counts as one step."""
+        if idle and not self._loops.idle:
+            self._say(
+                "an epoch has not read the tracked loader, so the script saves and stops only "
+                "between epochs. To stop inside an epoch, keep the DataLoader that was given to "
+                "track instead of creating a new one"
+            )
+        if idle:
+            self._restored = None  # the epoch has trained on it
+        self._loops.idle += idle
+        self._loops.was_idle = idle
 
     def between(self, loader: TrackedLoader | None = None) -> None:
         """Collective. Save if it is due and stop if asked to, where everything up to here is done.
@@ -202,31 +231,52 @@ class Tracking:
         Raises:
             SystemExit: with code 75, on all ranks, once the checkpoint is on disk.
             WriteError: it could not be written.
+            NonFinite: the state that was to be saved holds inf or NaN.
+            UsageError: other ranks have no batch left, or have left their loop.
         """
+        if loader is not None:
+            self._uneven.require_batch(loader)
         self._meet()
         if self._restored is not None:
             # Once more: the script may have changed something on its way to this batch.
             self._load(self._restored, self._kept.keys() - self.loaders.keys())
             self._restored = None
+            self.lines.discard_pending()  # the earlier attempt has recorded it
         done = (loader is None or self._leads(loader)) and not self._gathers()
         self._rounds += 1
         code, saves = self._keeper.numbers(self._looks.late)
         said = Maxima(code, saves, time.monotonic() - self._began_s)
-        if heard := self._looks.look(self._rounds, said):
+        heard = self._looks.look(self._rounds, said)
+        self._watchdog.enter("the loop")
+        if heard and heard.stop_code == _LOOP_ENDED:
+            raise UsageError(
+                f"this rank asks for a batch after step {self.step}, and another rank has left its "
+                "loop. All ranks must make the same number of steps: decide on early stopping by "
+                "track.mean(x) or track.broadcast(x)"
+            )
+        if heard:
             self._keeper.advance(self, heard.saves)
             self._reason = int(heard.stop_code)
+        first = next(iter(self.loaders.values()), None)
+        epoch = self._loops.first * self._counts_epochs, 0 if first is None else first.passes
+        self.lines.step(self, self._last_lr, epoch, complete=loader is None or not loader.at_end)
         due = self._reason or self._keeper.saves.due(self.step)
         if due and all(self._comm.allgather_json(done)):
             if self._reason:
                 self._stop()
+            self.lines.flush(self, self._last_lr)  # a resumed run does not record it again
             self._keeper.saves.save(self.step, self._saved_parts())
-        self.lines.step(self)
         self._keeper.journal.running(self)
+
+    @property
+    def _last_lr(self) -> float | None:
+        """The learning rate of the last update; None if reading it would wait for a GPU. Local."""
+        on_gpu = isinstance(self._lr, torch.Tensor) and self._lr.is_cuda
+        return None if on_gpu or self._lr is None else float(self._lr)
 
     def _own_fields(self) -> dict[str, Any]:
         """Local. What a line of the record says of the models."""
-        on_gpu = isinstance(self._lr, torch.Tensor) and self._lr.is_cuda  # would be waited for
-        fields: dict[str, Any] = {"lr": None if on_gpu or self._lr is None else float(self._lr)}
+        fields: dict[str, Any] = {}
         for model in reversed(self._models):
             fields |= model.tally()
         return fields
@@ -252,13 +302,14 @@ class Tracking:
             SystemExit: with code 75.
             WriteError: the checkpoint could not be written.
         """
-        self.save_last()
+        self._save_last()
         self._say(
             f"stopped after step {self.step} by {stop.describe(self._reason)}; its checkpoint is "
             f"good: the same command goes on from there"
         )
         self.end(EXIT_STOPPED)
         self._comm.barrier()  # launchers kill the others when the first rank has left
+        self._watchdog.close()
         raise SystemExit(EXIT_STOPPED)
 
     def _gathers(self) -> bool:
@@ -287,16 +338,10 @@ class Tracking:
         return side[0] is loader and not loader.at_end
 
     def end(self, code: int) -> None:
-        """Say how the script ended, and leave the run folder; the first word counts.
-
-        Collective where it is complete, else local.
-        """
+        """Write how the script ended, and release the run folder; the first call counts. Local."""
         if self._ended:
             return
         self._ended = True
-        if code == EXIT_COMPLETE:
-            self._message.wait_maxima()
-            self.lines.finish(self)
         self._keeper.journal.end(self, code)
         self._held.close()
 
@@ -307,6 +352,9 @@ class Tracking:
 
     def _after_update(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         """Hook of any optimizer's step. Say it once where a continued script would lack one."""
+        if optimizer in self._seen:
+            self._updated = True
+            self._watchdog.enter("the loop")
         if optimizer in self._optimizers[:1]:
             self._lr = optimizer.param_groups[0].get("lr")
         if optimizer in self._seen or not optimizer.state:
@@ -322,8 +370,9 @@ class Tracking:
     @property
     def step(self) -> int:
         """Batches done over all starts, or without a loader numbers counted. Local."""
-        loaders = self.loaders.values()
-        return sum(loader.batches for loader in loaders) if loaders else self._loops.done
+        if not self.loaders:
+            return self._loops.done
+        return sum(loader.batches for loader in self.loaders.values()) + self._loops.idle
 
     @property
     def _place(self) -> object:
@@ -350,8 +399,12 @@ class Tracking:
         self._complete = bool(
             comm.broadcast_json(status is not None and status.state == "complete")
         )
-        self._keeper = keeper = Keeper(comm, claimed_run, config, walltime_s, held)
+        self._keeper = keeper = Keeper(comm, claimed_run, config, walltime_s, held, self._watchdog)
         own = self._parts()  # also refuses at once what could not be saved later
+        checked = [f"model.{number}" for number in range(len(self._models))]
+        checked += [name for name, kept in self._kept.items() if kept.is_optimizer]
+        may_recover = any(getattr(model, "may_recover", False) for model in self._models)
+        keeper.require_finite(own, checked, may_recover=may_recover)
         if found := keeper.found:
             stored = restore.load_counters(found.path)
             _require_same_names(found.path, stored, own)
@@ -372,7 +425,16 @@ class Tracking:
             if found:
                 keeper.journal.resume(self, found, "", ())
         every = RecordConfig().every_steps if self._replicas is None else EVERY
-        self.lines = Lines(comm, keeper.journal, every, self._own_fields, self)
+        on_gpu = any(p.is_cuda for model in self._models for p in model.given.parameters())
+        self.lines = MetricLogger(
+            comm,
+            keeper.journal,
+            every,
+            self._own_fields,
+            self,
+            in_step=self._replicas is None,
+            on_gpu=any(comm.allgather_json(on_gpu)),
+        )
         self._say(f"{claimed_run.note}{f' after step {self.step}' if found else ''}")
 
     def _parts(self) -> dict[str, State]:
@@ -437,16 +499,35 @@ class Tracking:
     def _saved_parts(self) -> dict[str, State]:
         """Local, on all ranks alike. What is about to be saved: all that is done up to here."""
         parts = self._parts()  # which ends passes that the loop has left
-        self._saved = self._place
+        self._saved, self._updated = self._place, False
         return parts
 
-    def save_last(self) -> None:
+    def finish(self) -> None:
+        """Collective. Save at the end of a loop or of the script, unless the run was stopped.
+
+        Raises:
+            WriteError: the checkpoint could not be written.
+            NonFinite: the state holds inf or NaN.
+        """
+        if self._ended:
+            return
+        if self._replicas is None:  # a rank that asks for another batch would wait forever
+            self._looks.look(self._rounds, Maxima(_LOOP_ENDED))
+        self._save_last()
+
+    def _save_last(self) -> None:
         """Collective. What is done up to here is on disk when this returns."""
+        self._watchdog.enter("checkpoint")
         if heard := self._message.wait_maxima():
             self._reason = max(self._reason, int(heard.stop_code))  # for the next loop
-        self.lines.finish(self)
-        moved = self._saved != self._place
-        self._keeper.save_last(self, self._saved_parts, stopped=True, moved=moved)
+        self.lines.flush(self, self._last_lr)
+        # Updates outside the tracked loops count too, but a complete run that is started again
+        # would apply them a second time.
+        repeats = self._complete and self.step > 0
+        moved = self._saved != self._place or (self._updated and not repeats)
+        steps, moves = zip(*self._comm.allgather_json((self.step, moved)), strict=True)
+        reached = Stand(max(steps), self.samples, self.epoch)  # replicas may differ by some steps
+        self._keeper.save_last(reached, self._saved_parts, stopped=True, moved=any(moves))
 
     def _say(self, text: str) -> None:
         if self._comm.rank == 0:
@@ -458,21 +539,6 @@ def _is_equal(kept: Any, replicas: bool) -> bool:
     """Whether its state is the same on all ranks in any case, which may be replicas. Local."""
     shared = isinstance(kept, TrackedLoader) and not isinstance(kept, GivenLoader)
     return shared or (hasattr(kept, "param_groups") and not replicas)
-
-
-def _parse_seconds(name: str, text: str | float) -> float:
-    """An argument of `track` in seconds, from "10m" or a number. Local.
-
-    Raises:
-        UsageError: it is neither, or not more than 0.
-    """
-    try:
-        found = seconds(text)
-    except ValueError as error:
-        raise UsageError(f"sync.track({name}={text!r}): {error}") from None
-    if not found > 0:
-        raise UsageError(f"sync.track({name}={text!r}): must be more than 0 seconds, e.g. 10m")
-    return found
 
 
 def _require_same_names(checkpoint: Path, stored: dict[str, State], own: dict[str, State]) -> None:

@@ -1,6 +1,26 @@
 """What `hpctrain run` tells a script of one's own, by the environment."""
 
+import os
+from pathlib import Path
+
 OUT = "HPCTRAIN_OUT"
 """The run folder."""
 WALLTIME = "HPCTRAIN_WALLTIME"
 """Seconds from the start of the process in which it has to save and stop."""
+START_FOLDER = "HPCTRAIN_START_FOLDER"
+"""The working directory in which the script was started."""
+
+
+def start_folder() -> Path:
+    """Return the folder to which a script's run folder is relative. Local.
+
+    A script may change its working directory at every start, as Hydra does, and must still find its
+    run. Without `hpctrain run`, this is the working directory at `import hpctrain`.
+    """
+    return Path(os.environ.get(START_FOLDER) or _AT_IMPORT)
+
+
+try:
+    _AT_IMPORT = os.getcwd()
+except OSError:  # it has been removed
+    _AT_IMPORT = os.curdir

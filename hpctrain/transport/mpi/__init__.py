@@ -16,7 +16,7 @@ import zlib
 import mpi4py
 import numpy as np
 
-from hpctrain.errors import EXIT_NODE_LOST
+from hpctrain.errors import EXIT_PROCESS_LOST
 from hpctrain.transport import openmpi_tuning as algorithm
 from hpctrain.transport.abort import AbortGuard
 from hpctrain.transport.caches import keep_caches_private
@@ -134,7 +134,7 @@ def _node_lost(what: str) -> None:
     nowhere = os.open(os.devnull, os.O_WRONLY)
     faulthandler.dump_traceback_later(_ABORT_S, exit=True, file=nowhere)
     text = f"{what}: ending all ranks; the run continues from its last checkpoint"
-    guard().abort(EXIT_NODE_LOST, text)
+    guard().abort(EXIT_PROCESS_LOST, text)
 
 
 def _abort_all(code: int) -> None:

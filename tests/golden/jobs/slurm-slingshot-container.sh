@@ -117,6 +117,8 @@ if [ "$(wrote job_id)" = "$SLURM_JOB_ID" ]; then
     code=$(wrote exit_code)
     if [ "$code" = null ]; then  # killed before it could say more
         [ "$rc" -ne 0 ] || rc=1
+    elif [ "$code" = 70 ] && [ "$rc" -gt 128 ] && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]; then
+        echo "job $job: a rank was killed ($rc), and another one then failed with $code"
     elif [ "$code" != "$rc" ]; then
         echo "job $job: the launcher ended with $rc, the run with $code"
         rc=$code
@@ -159,7 +161,7 @@ case "$rc" in
         # hpctrain or the shell has said why; the same again would end the same way
         exit "$rc"
         ;;
-    *) # ranks or the launcher were killed
+    *) # a rank, a node or the launcher was lost
         give_way
         saved=("$out"/checkpoints/step-????????)
         if [ "${saved[-1]}" -nt "$failures" ]; then

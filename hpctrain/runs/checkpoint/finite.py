@@ -1,0 +1,62 @@
+"""Finds inf and NaN in a training state, so that a diverged state never replaces a checkpoint."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+
+import torch
+from torch import Tensor
+
+from hpctrain.state import State
+
+_CHECKED_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+
+
+class FiniteCheck:
+    """Checks the tensors of models and optimizers. Every method is local.
+
+    Some values are not finite on purpose. Buffers, such as attention masks, may hold inf at any
+    time, except for the running variance of a normalization layer. Any tensor may keep the inf that
+    it was created with, and a buffer also the NaN.
+
+    Args:
+        initial: The state before training and before a checkpoint is restored, by part.
+        parts: The names of the parts that are checked.
+    """
+
+    def __init__(self, initial: Mapping[str, State], parts: Collection[str]) -> None:
+        self._parts = frozenset(parts)
+        self._initial = {
+            f"{part}/{name}": _non_finite(placed.tensor)
+            for part in self._parts & initial.keys()
+            for name, placed in initial[part].tensors.items()
+        }
+
+    def first_diverged(self, tensors: Mapping[str, Tensor]) -> str | None:
+        """Return the key ("part/name") of the first tensor that has diverged, or None."""
+        for key, tensor in tensors.items():
+            part, _, name = key.partition("/")
+            if part not in self._parts or not (found := _non_finite(tensor)):
+                continue
+            initial, is_buffer = self._initial.get(key), name.startswith("buffer.")
+            if found == "nan":
+                intended = is_buffer and initial == "nan"
+            else:
+                intended = bool(initial) or (is_buffer and not name.endswith("running_var"))
+            if not intended:
+                return key
+        return None
+
+
+def _non_finite(tensor: Tensor) -> str:
+    """Return "nan" if there is any, else "inf" if there is any, else "". One pass, no copy."""
+    tensor = tensor.detach()
+    if tensor.is_complex():
+        tensor = torch.view_as_real(tensor.resolve_conj())
+    if tensor.dtype not in _CHECKED_DTYPES or not tensor.numel():
+        return ""
+    low, high = torch.stack(torch.aminmax(tensor)).tolist()
+    if math.isnan(low) or math.isnan(high):
+        return "nan"
+    return "inf" if math.isinf(low) or math.isinf(high) else ""
