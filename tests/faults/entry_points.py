@@ -6,6 +6,7 @@ The variable FAULT names what happens in the sixth forward pass. For `hpctrain t
 provides the model and the data. An epoch has 4 steps, and scripts stop early after 3 epochs.
 """
 
+import contextlib
 import glob
 import importlib.util
 import json
@@ -222,10 +223,8 @@ def main(entry_point):
         globals()[entry_point](net)
     else:
         custom_loop(entry_point, net)
-    try:
+    with contextlib.suppress(SystemExit):
         sys.exit(2)  # as a library may, which the script then catches
-    except SystemExit:
-        pass  # noqa: SIM105
     if RANK == 0:
         result = {"passes": net.passes, "weight": net.linear.weight.tolist()}
         (HOME / "result.json").write_text(json.dumps(result))

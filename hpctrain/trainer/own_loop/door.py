@@ -218,20 +218,19 @@ class Door:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._left:
             return
-        if error is None:
+        code = EXIT_COMPLETE if error is None else exit_code_of(error)
+        if code == EXIT_COMPLETE:
             self._complete()
-        elif code := exit_code_of(error):
-            if isinstance(error, SystemExit):
-                self._end_others(code)
-            self._leave(code)
-        else:  # sys.exit(0)
-            self._complete()
+            return
+        if isinstance(error, SystemExit):
+            self._end_others(code)
+        self._leave(code, together=False)
 
     def _at_exit(self) -> None:
         """Collective. Join for a script that did not; one that fails ends all ranks."""
         if code := exit_code.noted():
             self._end_others(code)
-            self._leave(code)
+            self._leave(code, together=False)
             return
         try:
             self._complete()
@@ -249,14 +248,14 @@ class Door:
                 script.tracking.finish()
         except Exception as error:
             log.info("%s: %s", type(error).__name__, error)
-            self._leave(exit_code_of(error))
+            self._leave(exit_code_of(error), together=False)
             raise
-        self._leave(EXIT_COMPLETE)
+        self._leave(EXIT_COMPLETE, together=True)
 
-    def _leave(self, code: int) -> None:
-        """Remove the hooks; collective where the code is 0. The last door ends the tracking."""
+    def _leave(self, code: int, *, together: bool) -> None:
+        """As `_end`. The last door that closes ends the tracking."""
         if not self._is_joined:
-            self._end(together=code == EXIT_COMPLETE)
+            self._end(together=together)
         self._left = True
         atexit.unregister(self._at_exit)
         self._script.doors.remove(self)

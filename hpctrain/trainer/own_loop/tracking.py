@@ -511,6 +511,7 @@ class Tracking:
         """
         if self._ended:
             return
+        self._watchdog.enter("the end of the loop")
         if self._replicas is None:  # a rank that asks for another batch would wait forever
             self._looks.look(self._rounds, Maxima(_LOOP_ENDED))
         self._save_last()
