@@ -11,8 +11,8 @@ A message holds the scales (the upper half of a float32), then the codes d + 7: 
 belongs to the j-th half of its chunk. inf or NaN makes its whole chunk inf or NaN for every reader.
 Everything is local and on the host, but for `round_off` and `entries`.
 
-Cost to write and read an entry on one core: 1.6 ns with numba, 25 to 40 ns with torch, to the same
-bits.
+The numba kernels and the torch fallback give bitwise identical results; `kernels.INT4` has their
+cost.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compress.kernels import INT4, choose_kernel
 from hpctrain.compress.levels import (
     CHUNK,
     CODE_BYTES,
@@ -33,7 +34,6 @@ from hpctrain.compress.levels import (
     A,
     B,
 )
-from hpctrain.compress.select import chosen
 
 _AT_ONCE = 64 * CHUNK
 """Entries whose temporaries fit the cache."""
@@ -43,11 +43,11 @@ class FourBits:
     """How vectors are written and read.
 
     Args:
-        most: Entries of the longest vector.
+        most: The number of elements of the longest vector; 0 if nothing will be quantized.
     """
 
     def __init__(self, most: int) -> None:
-        self.kernel = chosen("auto", most)
+        self.kernel = choose_kernel(INT4, most)
         self._write, self._add = write, add
         if self.kernel == "numba":
             from hpctrain.compress import few_bits_numba

@@ -19,21 +19,15 @@ entries is held exactly.
 
 from __future__ import annotations
 
-import importlib.util
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
 import numpy as np
 
-from hpctrain.errors import ConfigError
+from hpctrain.compress.kernels import TOPK, Kernel, choose_kernel
 
 BLOCK = 1 << 17
-Kernel = Literal["auto", "numpy", "numba"]
-"""What finds the entries of a block that exceed the threshold, to the same result. numba's code
-takes a quarter of the time: it keeps one byte per entry instead of three vectors, and looks at
-eight of them at once for what was found."""
-_WORTH_COMPILING = 1 << 18
 
 
 @dataclass(frozen=True)
@@ -62,14 +56,14 @@ class Selector:
     Args:
         n: Most entries of a vector, below 2^32.
         block: Entries per block.
-        kernel: What compares and collects; see `Kernel`.
+        kernel: The implementation that finds the elements above the threshold.
     """
 
     def __init__(self, n: int, block: int = BLOCK, kernel: Kernel = "auto") -> None:
         if n >= 1 << 32:
             raise ValueError(f"indices are uint32: at most 2^32 - 1 entries, got {n}")
         self._block = block
-        self.kernel = chosen(kernel, n)
+        self.kernel = choose_kernel(TOPK, n, kernel)
         self._scan = make_scan(self.kernel, min(block, n))
         self._calls = 0
 
@@ -188,26 +182,6 @@ class NumpyScan:
         # Not "greater": a NaN is neither, and must not pass unseen.
         found: np.ndarray = np.logical_not(small, out=small).nonzero()[0]
         return found
-
-
-def chosen(kernel: Kernel, n: int) -> Literal["numpy", "numba"]:
-    """The kernel that will run here on vectors of at most `n` entries. Local.
-
-    "auto" is numba's where numba is installed and saves more than the three seconds that loading
-    and compiling it take: below a quarter of a million entries that needs 50,000 steps.
-
-    Raises:
-        ConfigError: "numba" is asked for and not installed.
-    """
-    installed = importlib.util.find_spec("numba") is not None
-    if kernel == "numba" and not installed:
-        raise ConfigError(
-            'exchange.kernel = "numba", but numba is not installed here: run `pip install '
-            'numba`, or set kernel = "numpy" (slower) or "auto"'
-        )
-    if kernel == "auto":
-        return "numba" if installed and n >= _WORTH_COMPILING else "numpy"
-    return kernel
 
 
 def make_scan(kernel: Literal["numpy", "numba"], block: int) -> Scan:

@@ -15,6 +15,7 @@ CHECKS: tuple[Callable[[Sequence[Facts], Topology], Iterable[Finding]], ...] = (
     lambda ranks, topology: software.thread_level(ranks),
     lambda ranks, topology: software.torch(ranks),
     lambda ranks, topology: software.horovod(ranks),
+    lambda ranks, topology: software.numba(ranks),
     lambda ranks, topology: software.versions(ranks),
     nodes.node_map,
     levels.check,

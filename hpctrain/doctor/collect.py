@@ -88,7 +88,7 @@ def collect(
         parts["allocation"] = lambda: allocation.find(environment)
     if first_on_node:
         stages = ("torch", "horovod", "mpi") if alone else ("torch", "horovod")
-        parts["probe"] = lambda: probe(stages)
+        parts["probe"] = lambda: probe((*stages, "numba"))
     found: dict[str, Any] = {"versions": {}}
     unknown: dict[str, str] = {}
     for name, part in parts.items():

@@ -67,6 +67,7 @@ class Probe(Table):
     torch: dict[str, str | bool | None] | None = None
     horovod: dict[str, str | bool | list[str] | None] | None = None
     mpi: dict[str, str | None] | None = None
+    numba: dict[str, str] | None = None
     problems: dict[str, str] = Field(default_factory=dict)
     """Stage that failed -> why."""
 

@@ -1,4 +1,4 @@
-"""Loads torch, Horovod and the MPI library in a process of its own, so that a crash is a finding.
+"""Loads torch, Horovod, MPI and numba in a process of its own, so that a crash is a finding.
 
 `python -m hpctrain.doctor.probe torch horovod` prints one line of JSON per stage. Nothing is
 started: no MPI_Init, which login nodes refuse, and no hvd.init.
@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from hpctrain.compress.kernels import numba_problem
 from hpctrain.doctor.facts import Probe
 from hpctrain.errors import BackendError
 from hpctrain.transport.gpus import has_intel
@@ -24,7 +25,7 @@ _TAIL = 300
 
 
 def probe(stages: Sequence[str]) -> Probe:
-    """Load each of `stages` ("torch", "horovod", "mpi") in one child process. Local.
+    """Load each of `stages` ("torch", "horovod", "mpi", "numba") in one child process. Local.
 
     Call it before MPI is started: some fabrics do not survive a fork afterwards.
     """
@@ -115,8 +116,14 @@ def _mpi() -> dict[str, str | None]:
     }
 
 
+def _numba() -> dict[str, str]:
+    if problem := numba_problem():
+        return {"problem": problem}
+    return {"version": sys.modules["numba"].__version__}
+
+
 def _main(stages: Sequence[str]) -> None:
-    known = {"torch": _torch, "horovod": _horovod, "mpi": _mpi}
+    known = {"torch": _torch, "horovod": _horovod, "mpi": _mpi, "numba": _numba}
     for stage in stages:
         content, problem = None, None
         try:

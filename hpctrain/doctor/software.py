@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
+from hpctrain.compress.kernels import INT4, REMEDY
 from hpctrain.doctor.facts import Facts
 from hpctrain.doctor.finding import Finding, name_ranks, some
 
@@ -131,6 +132,21 @@ def horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding("horovod", "fault", text, fix, dict(found))
     else:
         yield Finding("horovod", "ok", text, values=dict(found))
+
+
+def numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
+    """Check that numba loads on one rank of every node. Local."""
+    broken = [
+        f"{name_ranks([rank.rank])} on {rank.host}: {problem}"
+        for rank in ranks
+        if rank.probe
+        if (problem := rank.probe.problems.get("numba") or (rank.probe.numba or {}).get("problem"))
+    ]
+    for text in broken[:3]:
+        yield Finding("numba", "warning", f"{text}; without it {INT4.name} {INT4.cost}", REMEDY)
+    found = ranks[0].probe.numba if ranks[0].probe else None
+    if found and not broken:
+        yield Finding("numba", "ok", found["version"], values=dict(found))
 
 
 def versions(ranks: Sequence[Facts]) -> Iterator[Finding]:

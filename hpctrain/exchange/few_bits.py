@@ -155,9 +155,8 @@ class FewBitSums(Rounding):
             mine.append((slice(bucket.start + start, bucket.start + stop), held))
         party = self._parties.mine, self._parties.count
         super().__init__(formats, self._comm, mine, size, party)
-        self._codes = {
-            bits: Bfloat16() if bits == 16 else FourBits(flat.n_params) for bits in formats
-        }
+        quantized = flat.n_params if self._parties.count > 1 else 0
+        self._codes = {bits: Bfloat16() if bits == 16 else FourBits(quantized) for bits in formats}
         self._pipeline = BucketPipeline(
             threaded=flat.n_params >= THREADED_FROM and self._comm.any_thread,
             device=flat.grads_P.device,

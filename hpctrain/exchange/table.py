@@ -237,8 +237,8 @@ class TopkSettings(Scoped):
     xi_every: int = Field(default=0, ge=0)
     """Measure the convergence assumption of Alistarh et al. every so many steps; 0 = never."""
     kernel: Literal["auto", "numpy", "numba"] = "auto"
-    """What compares and collects on CPUs, to the same result: NumPy, or code that numba compiles at
-    the start, in a fifth to a third less time; "auto": numba where it is installed."""
+    """The implementation of top-k selection on CPUs. Both give the same result, and numba takes a
+    fifth to a third less time. "auto" uses numba from 262,144 elements, and warns if it cannot."""
     dense_below: int = Field(default=16384, ge=0)
     """Parameters with fewer entries, and those of one dimension, are summed whole."""
     bucket_mib: float = Field(default=16.0, gt=0.0)

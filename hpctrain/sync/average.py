@@ -72,7 +72,7 @@ class AverageRule(PeriodicRule):
                     f'[[sync]] wire_dtype = "int4" sends float32 movements and the model is '
                     f'{params_P.dtype}; set train.dtype = "float32", or wire_dtype = "native"'
                 )
-            self._few_bits = FourBits(len(params_P))
+            self._few_bits = FourBits(len(params_P) if self.members.size > 1 else 0)
         kept = config.outer or config.adapt == "diversity" or self._few_bits
         self._start_P = params_P.clone() if kept else None
         self._slow_P = torch.zeros_like(params_P) if config.outer else None

@@ -50,7 +50,7 @@ class QsparseRule(PeriodicRule):
         n = max(self._part.stop - self._part.start, 0)
         self._count = math.ceil(config.density * n)
         self._coding = Coding("block16", config.value)
-        self._selector = Selector(max(n, 1))
+        self._selector = Selector(max(n, 1), kernel="auto" if self.members.size > 1 else "numpy")
         self._meetings = 0
         self._spread = True
         """Whether all ranks of the replica hold the whole memory."""

@@ -22,6 +22,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from hpctrain.batch.control import BatchControl
 from hpctrain.batch.policy import Decision
 from hpctrain.clock import Clock, Every, Reached, Stand
+from hpctrain.compress.kernels import report_fallbacks
 from hpctrain.config.run import Run
 from hpctrain.config.toml_text import to_toml
 from hpctrain.data.loader import Batch, Loader
@@ -105,18 +106,20 @@ class Session:
         self.lr = run.lr
         self.flat, self.watchdog, self.keeper = flat, watchdog, keeper
         self.device, scopes = flat.params_P.device, find_scopes(run, comm)
-        self.replicas, self.exchange, self.optimiser = connect(run, comm, flat, scopes)
-        train, probe = reserve_probe(run, data)
-        self.rules = make_rules(
-            run.sync,
-            scopes,
-            self.replicas,
-            comm,
-            flat,
-            self.optimiser,
-            partial(RuleContext, gradient_norm=self._norm, lr_base=run.lr.base, seed=run.seed),
-            partial(probe_forward, flat, data.spec, probe, self.replicas.inside) if probe else None,
-        )
+        with report_fallbacks(comm):
+            self.replicas, self.exchange, self.optimiser = connect(run, comm, flat, scopes)
+            train, probe = reserve_probe(run, data)
+            inside = self.replicas.inside
+            self.rules = make_rules(
+                run.sync,
+                scopes,
+                self.replicas,
+                comm,
+                flat,
+                self.optimiser,
+                partial(RuleContext, gradient_norm=self._norm, lr_base=run.lr.base, seed=run.seed),
+                partial(probe_forward, flat, data.spec, probe, inside) if probe else None,
+            )
         self.clock, order = self._order(train)
         self.measurement = self._measurement()
         self.batch = BatchControl(

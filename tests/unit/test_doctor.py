@@ -145,6 +145,15 @@ def test_families(text: str, family: str | None) -> None:
     assert mpi_family(text) == family
 
 
+def test_a_node_without_numba_is_named() -> None:
+    assert look([facts(0, probe=Probe(numba={"version": "0.60.0"}))]) == []
+    missing = Probe(numba={"problem": "numba is not installed here"})
+    found = only(look(pair(probe=missing)), "numba")
+    assert (found.level, "pip install --upgrade numba" in found.fix) == ("warning", True)
+    assert found.text.startswith("rank 1 on n0: numba is not installed here; without it 4-bit")
+    assert "signal 11" in only(look(pair(probe=read(("numba",), "", -11, ""))), "numba").text
+
+
 def test_horovod() -> None:
     features = {
         "version": "0.28.1", "mpi": True, "nccl": False, "gloo": False,

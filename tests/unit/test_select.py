@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
+import sys
 
 import numpy as np
 import pytest
@@ -14,8 +14,7 @@ from hpctrain.compress import select
 from hpctrain.compress.select import BLOCK, Selector
 from hpctrain.errors import ConfigError
 
-needs_numba = pytest.mark.skipif(find_spec("numba") is None, reason="numba is not installed")
-KERNELS = ["numpy", pytest.param("numba", marks=needs_numba)]
+KERNELS = ["numpy", "numba"]
 
 
 def expected(x_N: np.ndarray, k: int) -> np.ndarray:
@@ -111,7 +110,6 @@ def test_one_value_that_is_not_finite_is_seen(value, at, kernel):
     assert not selector.pick(x_N, len(x_N)).finite
 
 
-@needs_numba
 @given(
     x_B=arrays.arrays(np.float32, st.integers(0, 70), elements=st.floats(width=32)),
     threshold=st.floats(0.0, 1e30),
@@ -121,17 +119,16 @@ def test_both_kernels_find_the_same(x_B, threshold):
     np.testing.assert_array_equal(first, second)
 
 
-def test_small_vectors_are_not_worth_compiling(monkeypatch):
-    monkeypatch.setattr(select.importlib.util, "find_spec", lambda name: object())
-    assert (select.chosen("auto", 1000), select.chosen("auto", 1 << 20)) == ("numpy", "numba")
-    assert select.chosen("numba", 1000) == "numba"
+def test_small_vectors_are_not_worth_compiling():
+    assert (Selector(1000).kernel, Selector(1 << 20).kernel) == ("numpy", "numba")
+    assert Selector(1000, kernel="numba").kernel == "numba"
 
 
 def test_numba_is_asked_for_by_name_only_where_it_is_installed(monkeypatch):
-    monkeypatch.setattr(select.importlib.util, "find_spec", lambda name: None)
-    assert select.chosen("auto", 1 << 30) == select.chosen("numpy", 1 << 30) == "numpy"
+    monkeypatch.setitem(sys.modules, "numba", None)
+    assert Selector(1 << 30).kernel == Selector(1 << 30, kernel="numpy").kernel == "numpy"
     with pytest.raises(ConfigError, match="numba is not installed here"):
-        select.chosen("numba", 10)
+        Selector(10, kernel="numba")
 
 
 def test_indices_that_do_not_fit_are_refused():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Iterable
+from contextlib import ExitStack
 from functools import partial
 from itertools import compress
 from typing import Any
@@ -330,7 +331,12 @@ class AttachedModel:
             device=self.flat.params_P.device,
             stall_check_s=WatchdogConfig().warn_s,
         )
-        with told("connecting the ranks to exchange gradients"):
+        with told("connecting the ranks to exchange gradients"), ExitStack() as stack:
+            if not config.exact:  # only compression has kernels
+                from hpctrain.compress.kernels import report_fallbacks
+
+                prints = self.inside is None or self.inside.rank == 0
+                stack.enter_context(report_fallbacks(self._own_comm, prints=prints))
             context = ExchangeContext(self.flat, self.comm, reducers, divisor=self._divisor_of_pass)
             self.exchange: Exchange = config.build(context)
         self._inside = set(self.flat.parameters)
