@@ -59,13 +59,23 @@ class FourBits:
         return -(-n // CHUNK) * (SCALE_BYTES + CODE_BYTES)
 
     def write(self, x_N: Tensor, message: np.ndarray) -> None:
-        """Fill the message of a float32 vector, in which stays what the message does not say."""
+        """Quantize a float32 vector into `message`, and leave the residual in the vector. Local.
+
+        Raises:
+            ValueError: the message is not that of such a vector; nothing was changed.
+        """
+        _require_fit(x_N, message, self.message_bytes(x_N.numel()))
         scales, codes = self._parts(message)
         for chunks, here in _in_chunks(x_N):
             self._write(chunks, scales[here], codes[here])
 
     def add(self, message: np.ndarray, out_N: Tensor, *, to_zero: bool = False) -> None:
-        """Add the entries of a message to a float32 vector, or put them into its place."""
+        """Add the values of a message to a float32 vector, or overwrite it with them. Local.
+
+        Raises:
+            ValueError: the message is not that of such a vector; nothing was changed.
+        """
+        _require_fit(out_N, message, self.message_bytes(out_N.numel()))
         scales, codes = self._parts(message)
         for chunks, here in _in_chunks(out_N):
             self._add(chunks, scales[here], codes[here], to_zero)
@@ -88,14 +98,34 @@ class Bfloat16:
 
     def write(self, x_N: Tensor, message: np.ndarray) -> None:
         """As `FourBits.write`."""
+        _require_fit(x_N, message, self.message_bytes(x_N.numel()))
         x_N.sub_(self._entries(message).copy_(x_N))
 
     def add(self, message: np.ndarray, out_N: Tensor, *, to_zero: bool = False) -> None:
         """As `FourBits.add`."""
+        _require_fit(out_N, message, self.message_bytes(out_N.numel()))
         (out_N.copy_ if to_zero else out_N.add_)(self._entries(message))
 
     def _entries(self, message: np.ndarray) -> Tensor:
         return torch.from_numpy(message.view(np.int16)).view(torch.bfloat16)
+
+
+def _require_fit(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
+    """Check the dtype, shape and contiguity of a vector and of its message of `nbytes`. Local.
+
+    Raises:
+        ValueError: one of them is wrong.
+    """
+    if vector_N.dtype != torch.float32 or vector_N.ndim != 1 or not vector_N.is_contiguous():
+        raise ValueError(
+            f"quantization needs a contiguous 1-D float32 vector; got {vector_N.dtype} of shape "
+            f"{tuple(vector_N.shape)} with strides {vector_N.stride()}"
+        )
+    if message.dtype != np.uint8 or message.shape != (nbytes,) or not message.flags.c_contiguous:
+        raise ValueError(
+            f"the message of {len(vector_N)} elements must be {nbytes} contiguous bytes (uint8); "
+            f"got {message.dtype} of shape {message.shape} with strides {message.strides}"
+        )
 
 
 def _in_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:

@@ -1,6 +1,7 @@
 """The numba form of `few_bits.write` and `add`. Importing this module compiles it, about a second.
 
-Nothing is cached on disk, as in `scan_numba`.
+Nothing is cached on disk, as in `scan_numba`. numba checks dtypes and contiguity against the
+signatures, but no index: each kernel first checks the lengths of its arguments.
 """
 
 from __future__ import annotations
@@ -11,12 +12,15 @@ from numba import boolean, float32, int16, njit, uint8, void
 from hpctrain.compress.levels import CHUNK, CODE_BYTES, CUTS, LEAST_SHARE, MIDDLE, A, B
 
 _CUTS, _LEAST = np.array(CUTS, np.float32), np.float32(LEAST_SHARE)
+_MISMATCH = "the vector, the scales and the codes must have the same number of whole chunks"
 _MIDDLE, _A, _B = np.float32(MIDDLE), np.float32(A), np.float32(B)
 
 
 @njit(void(float32[::1], int16[::1], uint8[:, ::1]), nogil=True)
 def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
     """As `few_bits.write`."""
+    if len(x_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
+        raise ValueError(_MISMATCH)
     words = x_N.view(np.int32)
     sums, size, at = np.empty(CHUNK, np.float32), np.empty(CODE_BYTES, np.float32), _CUTS.copy()
     sum_words, told = sums.view(np.int32), np.empty(1, np.float32)
@@ -62,6 +66,8 @@ def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
 @njit(void(float32[::1], int16[::1], uint8[:, ::1], boolean), nogil=True)
 def add(out_N, scales_C, codes_CB, to_zero):  # type: ignore[no-untyped-def]
     """As `few_bits.add`."""
+    if len(out_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
+        raise ValueError(_MISMATCH)
     told = np.empty(1, np.float32)
     told_words = told.view(np.int32)
     for chunk in range(len(scales_C)):

@@ -15,6 +15,9 @@ _WORD = 8
 @njit(int64(float32[::1], float32, uint8[::1], uint64[::1], int64[::1]), nogil=True)
 def _scan(block_B, threshold, mask, words, found):  # type: ignore[no-untyped-def]
     """Positions of what exceeds `threshold` go to `found`; how many. `words` views `mask`."""
+    # numba checks dtypes and contiguity against the signature, but no index.
+    if not len(block_B) <= len(mask) == len(words) * _WORD < len(found):
+        raise ValueError("the block is longer than the scan's buffers")
     n = uintp(len(block_B))
     for i in range(n):
         # Not "greater": a NaN is neither, and must not pass unseen.

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from hpctrain.compress import few_bits, few_bits_numba
-from hpctrain.compress.few_bits import FourBits
+from hpctrain.compress.few_bits import Bfloat16, FourBits
 from hpctrain.compress.levels import CHUNK, CODE_BYTES
 
 
@@ -63,3 +63,41 @@ def test_compiled_code_gives_the_same_bits(to_zero):
         form.add(out, scales, codes, to_zero)
         found.append([part.tobytes() for part in (left, scales, codes, out)])
     assert found[0] == found[1]
+
+
+@pytest.mark.parametrize(
+    "code", [FourBits(0), FourBits(1 << 20), Bfloat16()], ids=lambda c: c.kernel
+)
+@pytest.mark.parametrize(
+    "flaw", ["long", "short", "int8", "strided message", "float64", "strided vector", "matrix"]
+)
+def test_a_message_that_does_not_fit_its_vector_is_refused(code, flaw):
+    """The vector lies in a larger one, so that a write beyond its end is seen."""
+    n, memory = 2 * CHUNK, torch.ones(8 * CHUNK)
+    vector = {
+        "float64": memory[:n].double(),
+        "strided vector": memory[: 2 * n : 2],
+        "matrix": memory[:n].view(2, CHUNK),
+    }.get(flaw, memory[:n])
+    nbytes = code.message_bytes(n + {"long": CHUNK, "short": -CHUNK}.get(flaw, 0))
+    message = np.full(2 * nbytes, 63, np.int8 if flaw == "int8" else np.uint8)
+    message = message[::2] if flaw == "strided message" else message[:nbytes]
+    with pytest.raises(ValueError, match="contiguous"):
+        code.add(message, vector)
+    with pytest.raises(ValueError, match="contiguous"):
+        code.write(vector, message)
+    assert (memory == 1).all()
+    assert (message == 63).all()
+
+
+@pytest.mark.parametrize(
+    ("n", "rows", "width"),
+    [(2 * CHUNK - 1, 2, CODE_BYTES), (2 * CHUNK, 1, CODE_BYTES), (2 * CHUNK, 2, CODE_BYTES - 1)],
+)
+def test_the_kernels_check_their_lengths_themselves(n, rows, width):
+    vector, scales = np.ones(2 * CHUNK, np.float32)[:n], np.ones(2, np.int16)
+    codes = np.ones(2 * CODE_BYTES, np.uint8)[: rows * width].reshape(rows, width)
+    with pytest.raises(ValueError, match="whole chunks"):
+        few_bits_numba.write(vector, scales, codes)
+    with pytest.raises(ValueError, match="whole chunks"):
+        few_bits_numba.add(vector, scales, codes, False)

@@ -119,6 +119,15 @@ def test_both_kernels_find_the_same(x_B, threshold):
     np.testing.assert_array_equal(first, second)
 
 
+def test_the_numba_scan_refuses_a_block_that_it_cannot_take():
+    scan = select.make_scan("numba", 64)
+    with pytest.raises(ValueError, match="longer than"):
+        scan(np.zeros(65, np.float32), 1.0)
+    for block in (np.zeros(64), np.zeros(128, np.float32)[::2]):
+        with pytest.raises(TypeError, match="No matching definition"):
+            scan(block, 1.0)
+
+
 def test_small_vectors_are_not_worth_compiling():
     assert (Selector(1000).kernel, Selector(1 << 20).kernel) == ("numpy", "numba")
     assert Selector(1000, kernel="numba").kernel == "numba"
