@@ -32,7 +32,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.models import norms
 from hpctrain.models.alike import require_alike
 from hpctrain.models.layout import is_channels_last, shaped
-from hpctrain.models.spread import is_spread, local_part, part_of
+from hpctrain.models.spread import is_spread, local_part, part_of, reshard
 from hpctrain.state import CHANNELS_LAST, Counter, Placed, State, plain_name
 from hpctrain.transport import gpus
 from hpctrain.transport.communicator import Communicator
@@ -327,6 +327,7 @@ def module_state(module: nn.Module) -> State:
     numbers of double precision are pairs, because safetensors knows no such type. Of a parameter
     that lies over ranks this is the rank's part, and "shape.<name>" is that of the whole.
     """
+    reshard(module)
     tensors = {
         f"param.{plain_name(name)}": part_of(p) if is_spread(p) else Placed(_storable(p.detach()))
         for name, p in module.named_parameters()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from hpctrain.errors import UsageError
 from hpctrain.state import Pieces, Placed, Span, State
@@ -13,6 +13,14 @@ from hpctrain.state import Pieces, Placed, Span, State
 def is_spread(tensor: Any) -> bool:
     """Local. Whether a tensor is one of torch's `DTensor`s; does not import them."""
     return hasattr(tensor, "to_local")
+
+
+def reshard(module: nn.Module) -> None:
+    """Make FSDP2 free its gathered parameters and register the shards again. Local.
+
+    They stay gathered after a forward pass without backward, and the next pass would reuse them.
+    """
+    module.state_dict(keep_vars=True)  # its hooks do that, also in a submodule of the FSDP2 root
 
 
 def local_part(tensor: Any) -> Tensor:

@@ -332,6 +332,61 @@ def test_a_spread_model_goes_on_with_the_same_bits(comm, mesh, kind, tmp_path_fa
         torch.testing.assert_close(found, whole, rtol=1e-6, atol=0)
 
 
+def with_root_parameters(mesh):
+    """The last layer belongs to the root, which stays gathered after an evaluation."""
+    from torch.distributed.fsdp import fully_shard
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3)).double()
+    fully_shard(model[0], mesh=mesh)
+    fully_shard(model, mesh=mesh)
+    return model, torch.optim.AdamW(model.parameters(), lr=0.05)
+
+
+@torch.no_grad()
+def evaluate(model):
+    return float(square(model, 99, slice(0, SAMPLES)))
+
+
+def evaluating(kind, when, mesh, comm, out, steps):
+    """Resume from `out` and train up to `steps`; return the steps taken and the final loss."""
+    (model, optimizer), taken = with_root_parameters(mesh), []
+    with door_of(kind, model, optimizer, comm.duplicate(), out) as sync:
+        if when == "before the loop":
+            evaluate(model)
+        for step in sync.steps(steps):
+            optimizer.zero_grad()
+            square(model, step, slice(3 * comm.rank, 3 * comm.rank + 3)).backward()
+            optimizer.step()
+            taken.append(step)
+            if when == "after each step":
+                evaluate(model)
+    return taken, evaluate(model)
+
+
+@pytest.mark.parametrize("when", ["before the loop", "after each step"])
+@pytest.mark.parametrize("kind", ["track", "dense", "average"])
+def test_an_evaluation_changes_no_checkpoint(comm, mesh, kind, when, tmp_path_factory):
+    folder = comm.broadcast_json(str(tmp_path_factory.mktemp(kind)) if comm.rank == 0 else None)
+    _, expected = evaluating(kind, "never", mesh, comm, f"{folder}/whole", 5)
+    evaluating(kind, when, mesh, comm, f"{folder}/parts", 3)
+    assert evaluating(kind, when, mesh, comm, f"{folder}/parts", 5) == ([3, 4], expected)
+
+
+def test_an_evaluation_sees_the_average_of_replicas_only_inside_its_block(comm, mesh):
+    model, optimizer = with_root_parameters(mesh)
+    with reconcile(model, optimizer, Average(every=100)) as sync:
+        square(model, 0, slice(3 * comm.rank, 3 * comm.rank + 3)).backward()
+        optimizer.step()
+        own = evaluate(model)
+        with sync.average():
+            averaged = evaluate(model)
+        after = evaluate(model)
+    assert len(set(comm.allgather_json(averaged))) == 1
+    assert (after, evaluate(model)) == (own, averaged)
+    assert own != averaged
+
+
 def on_device(device, kind, mesh, comm, out, steps):
     """Goes on from what the folder holds; the steps that it took, and the model at the end."""
     from torch.distributed.fsdp import fully_shard

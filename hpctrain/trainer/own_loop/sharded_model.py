@@ -23,7 +23,7 @@ from torch.utils._pytree import tree_map_only
 from hpctrain.data.nested import tensors_of
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.models.spread import by_slot, is_spread, local_part, of_slot, spread_like
+from hpctrain.models.spread import by_slot, is_spread, local_part, of_slot, reshard, spread_like
 from hpctrain.state import State
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.nested import pack
@@ -88,7 +88,7 @@ class LocalParts:
 
     def __init__(self, whole: nn.Module) -> None:
         self.held: dict[nn.Parameter, Any] = {}
-        self.module = whole
+        self.module = self._whole = whole
         if not any(map(is_spread, whole.parameters())):
             return
         self.module = nn.Module()
@@ -109,7 +109,9 @@ class LocalParts:
 
     @torch.no_grad()
     def write_back(self) -> None:
-        """Make these the model's parameters."""
+        """Copy these parameters into the model's shards, and drop its gathered copies."""
+        if self.held:
+            reshard(self._whole)
         for held, part in self.held.items():
             part.to_local().copy_(held)
 
