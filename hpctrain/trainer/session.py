@@ -171,6 +171,7 @@ class Session:
         self.updates_unseen = (
             self.device.type == "cuda"
             and self.agreement.in_step
+            and not run.sync  # they need the step's loss, and act with one replica too
             and (self.optimiser.leaves_out or not run.exchange.exact)
             and "epoch" not in run.batch.needs
         )

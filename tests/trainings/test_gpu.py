@@ -139,6 +139,20 @@ def test_sums_by_nccl(tables, tmp_path, monkeypatch):
     assert loss == pytest.approx(expected, rel=0.02 if "exchange" in tables else 1e-4)
 
 
+@pytest.mark.parametrize(("optimiser", "lr"), [("sgd", 0.5), ("adamw", 0.02)])
+def test_an_outer_optimizer_acts_with_one_replica(optimiser, lr, tmp_path, monkeypatch):
+    """Both ranks are on one node, so they exchange gradients and are one replica."""
+    rule = {"kind": "average", "every": 3, "outer": {"kind": "slowmo", "momentum": 0.6}}
+    tree = TREE | {"optimiser": {"kind": optimiser}, "lr": {"base": lr}}
+    synced = tree | {"exchange": {"scope": "node"}, "sync": [rule]}
+    on_cpu = {"train": {"steps": 8, "device": "cpu"}}
+    expected = train(synced | on_cpu, tmp_path / "cpu")
+    assert expected != pytest.approx(train(tree | on_cpu, tmp_path / "plain"), rel=1e-3)
+    with one_gpu(monkeypatch):
+        train(synced | {"train": TREE["train"] | {"steps": 5}}, tmp_path / "gpu")
+        assert train(synced, tmp_path / "gpu", "auto") == pytest.approx(expected, rel=1e-4)
+
+
 def test_two_models_by_nccl(monkeypatch):
     """As a GAN has them: one backward pass goes through both."""
 
