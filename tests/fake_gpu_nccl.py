@@ -1,7 +1,8 @@
 """NCCL for ranks that are threads: the part of torch.distributed that `NcclReducer` calls.
 
 What a rank asks for is queued, and it goes on. As with NCCL, the first sum of a group blocks it
-until all ranks of the group make theirs.
+until all ranks of the group make theirs. So does the first collective of each kind, dtype and size,
+for which NCCL may choose another algorithm.
 """
 
 from __future__ import annotations
@@ -25,10 +26,18 @@ class Group:
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
         self._connected = False
+        self.used: set[tuple[str, torch.dtype, int]] = set()
 
     def connect(self) -> None:
         if not self._connected:
             self._connected = True
+            self.comm.barrier()
+
+    def use(self, kind: str, tensor: Tensor) -> None:
+        """Connect what a collective needs, unless an equal one has done so. Collective."""
+        self.connect()
+        if (key := (kind, tensor.dtype, tensor.numel())) not in self.used:
+            self.used.add(key)
             self.comm.barrier()
 
 
@@ -110,7 +119,7 @@ class FakeDistributed:
     def all_reduce(
         self, tensor: Tensor, op: Any = ReduceOp.SUM, *, group: Group, async_op: bool = False
     ) -> Work | None:
-        group.connect()
+        group.use(f"all-reduce {op}", tensor)
         total = host(tensor)
         divisor = group.comm.size if op == self.ReduceOp.AVG else 1
         work = Work(group.comm.iallreduce(total), tensor, total, divisor)
@@ -119,18 +128,18 @@ class FakeDistributed:
     def reduce_scatter(
         self, part: Tensor, whole: Tensor, *, group: Group, async_op: bool = False
     ) -> Work | None:
-        group.connect()
+        group.use("reduce-scatter", whole)
         total = host(whole)
         mine = total.reshape(group.comm.size, -1)[group.comm.rank]
         return self._begin(Work(group.comm.iallreduce(total), part, mine), group, async_op)
 
     def all_gather(self, whole: Tensor, part: Tensor, *, group: Group) -> None:
-        group.connect()
+        group.use("all-gather", whole)
         found = np.empty_like(host(whole))
         self._begin(Work(group.comm.iallgather(host(part), found), whole, found), group, False)
 
     def all_to_all_single(self, arriving: Tensor, leaving: Tensor, *, group: Group) -> None:
-        group.connect()
+        group.use("all-to-all", leaving)
         found = np.empty_like(host(arriving))
         work = Work(group.comm.ialltoall(host(leaving), found), arriving, found)
         self._begin(work, group, False)

@@ -56,14 +56,18 @@ def make_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
     else:
         wire = config.wire_dtype
         reducer = context.make_reducer(config.dense_backend, wire, names, scatter=scatter)
+    averages = False
+    if reducer and reducer.name == "nccl":
+        nccl = cast("GpuReducer", reducer)
+        nccl.averages = averages = context.divisor is not None and not scatter
+        nccl.warm_up([context.flat.grads_P[bucket.start : bucket.stop] for bucket in buckets])
     if scatter:
         scattering = cast("ScatteringReducer | None", reducer)
         return ShardedExchange(
             context.flat, buckets, scattering, context.comm, looks=looks, rounding=rounding
         )
     exchange = DenseExchange(context.flat, buckets, reducer, looks=looks, rounding=rounding)
-    if context.divisor is not None and reducer and reducer.name == "nccl":
-        cast("GpuReducer", reducer).averages = True
+    if averages:
         exchange.divided_by = context.comm.size
     return exchange
 
@@ -148,7 +152,10 @@ class DenseExchange(Exchange):
         self._ready.finish()
         if self._reducer is not None:
             self._reducer.finish()
-        return not self._looks or self._is_finite()
+        finite = not self._looks or self._is_finite()  # with rounding, this waits for a GPU
+        if self._rounding is not None:
+            self._rounding.end_step()
+        return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
         """Local. Keep what rounding lost, if anything does."""

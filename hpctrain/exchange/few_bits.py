@@ -73,14 +73,25 @@ class Rounding(Residual[Tensor]):
         self._bits = formats[0]
         """Of the step under way."""
         self._choice = WireChoice(formats, comm) if len(formats) > 1 else None
+        self._next_bits: int | None = None
+        """The format that `end_step` chose; None before the first step and after a resume."""
         self.residual_N = self._next_N = torch.zeros(size, device=device)
         self._turns, self._squares = [self.residual_N], 0.0
 
     def _begin_step(self) -> None:
-        """Collective now and then."""
+        """Take the step's format and residual buffer. Local, since it runs inside backward."""
         self._next_N = self._next()
         if self._choice:
-            self._bits = self._choice.next()
+            self._bits = self._next_bits or self._choice.next()  # whose first call is local
+
+    def end_step(self) -> None:
+        """Choose the next step's format, once the sums of this one have arrived. Collective.
+
+        The choice may block, so it cannot be made inside backward: a rank without a loss joins the
+        exchange only after the backward pass of the other ranks has ended.
+        """
+        if self._choice:
+            self._next_bits = self._choice.next()
 
     def commit(self, unreached: Sequence[slice]) -> None:
         """Local. The step counts: keep what rounding lost in it.
@@ -117,6 +128,7 @@ class Rounding(Residual[Tensor]):
                 part.copy_(values)
             if self._choice:
                 self._choice.go_on_with(int(state.counters["wire_bits"] or 0))
+                self._next_bits = None
 
 
 class FewBitSums(Rounding):

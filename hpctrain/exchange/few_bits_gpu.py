@@ -8,7 +8,8 @@ ranks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Generator, Sequence
 
 import torch
 from torch import Tensor
@@ -20,8 +21,11 @@ from hpctrain.exchange.few_bits import Rounding
 from hpctrain.exchange.parts import require_float32_model
 from hpctrain.exchange.setting import ExchangeContext
 from hpctrain.transport import nccl_network
-from hpctrain.transport.communicator import GpuReducer
+from hpctrain.transport.communicator import GpuReducer, Handle
 from hpctrain.transport.shared_verbs import timed
+
+_PATIENCE_S = 0.002
+"""How long the start of a bucket waits for the divisor before it lets backward continue."""
 
 
 class GpuFewBitSums(Rounding):
@@ -66,18 +70,31 @@ class GpuFewBitSums(Rounding):
         found = " or ".join(map(str, formats))
         self.algorithm = f"{found} an entry, to owners, and their sums to all, by {reducer.name}"
         self.algorithm += nccl_network.remark(context.comm.topology.n_nodes)
+        self._deferred: list[tuple[int, Tensor]] = []
+        """Buckets that are ready, but whose divisor has not arrived."""
+        self._agreeing: Generator[Handle, None, int] | None = None
+        """The all-reduce that gives this step's divisor, until it is complete."""
+        self._handle: Handle | None = None
+        self._warm_up(formats, buckets)
 
     def start(self, index: int, bucket: Tensor) -> None:
-        """Collective. Begin the sum of one bucket, in order."""
+        """Begin the next bucket's sum, or defer it until the divisor is known. Collective.
+
+        This runs inside backward and must not block: a rank without a loss sends its count only
+        after the backward pass of the other ranks has ended.
+        """
         if index == 0:
             self._begin_step()
             self._under_way = True
-            self._divided_by = self._agreed_divisor()
-        with self._links.beside():
-            self._sum(index, bucket)
+            self._agreeing = self._divisor() if self._divisor else None
+        self._deferred.append((index, bucket))
+        if self._has_divisor(wait=False):
+            self._queue_deferred()
 
     def finish(self) -> None:
-        """Collective. What the GPU computes from now on waits for the sums."""
+        """Queue the remaining sums, and make the GPU's later work wait for all. Collective."""
+        self._has_divisor(wait=True)
+        self._queue_deferred()
         with timed(self._comm.ledger):
             self._links.wait_stream()
         self._under_way = False
@@ -87,19 +104,45 @@ class GpuFewBitSums(Rounding):
         if not self._under_way:
             self._reducer.close()
 
-    def _agreed_divisor(self) -> int:
-        """Collective. See `ExchangeContext.divisor`."""
-        if self._divisor is None:
-            return 1
-        waits = self._divisor()
-        try:
-            while True:
-                next(waits).wait()
-        except StopIteration as end:
-            return int(end.value)
+    def _warm_up(self, formats: Sequence[int], buckets: Sequence[Bucket]) -> None:
+        """Sum zeros of each bucket's size in each format; the residual stays zero. Collective.
 
-    def _sum(self, index: int, bucket: Tensor) -> None:
-        """Collective. The sum of one bucket, in place."""
+        NCCL connects an algorithm, and the peers of an all-to-all, at their first use and blocks
+        until all ranks have come. That must not happen inside backward.
+        """
+        by_size = {bucket.stop - bucket.start: index for index, bucket in enumerate(buckets)}
+        with self._links.beside():
+            for self._bits in formats:
+                for size, index in by_size.items():
+                    self._sum(index, self.residual_N.new_zeros(size))
+        self._links.wait_stream()
+        self._bits = formats[0]
+
+    def _has_divisor(self, *, wait: bool) -> bool:
+        """Advance `ExchangeContext.divisor`, and return whether it is known. Collective."""
+        deadline = time.perf_counter() + _PATIENCE_S
+        while self._agreeing is not None:
+            if self._handle is not None and wait:
+                self._handle.wait()
+            elif self._handle is not None and not self._handle.test():
+                if time.perf_counter() > deadline:
+                    return False
+                continue
+            try:
+                self._handle = next(self._agreeing)
+            except StopIteration as end:
+                self._divided_by, self._agreeing, self._handle = int(end.value), None, None
+        return True
+
+    def _queue_deferred(self) -> None:
+        """Queue the sums of all buckets that are ready, in order. Collective."""
+        for index, bucket in self._deferred:
+            with self._links.beside():
+                self._count(*self._sum(index, bucket))
+        self._deferred.clear()
+
+    def _sum(self, index: int, bucket: Tensor) -> tuple[int, int]:
+        """Sum one bucket in place, and return the arguments of `_count`. Collective."""
         links, held, (_, real) = self._links, self._held[index], self._mine[index]
         whole = bucket.new_zeros(links.places * (held.stop - held.start))
         whole[: len(bucket)] = bucket
@@ -116,7 +159,7 @@ class GpuFewBitSums(Rounding):
         told = links.gather(self._written(mine), inside=False)
         acc[real.stop - held.start :] = 0
         bucket.copy_(self._read(links.gather(told, inside=True)).view(-1)[: len(bucket)])
-        self._count(leaving.shape[1], 4 * len(part))
+        return leaving.shape[1], 4 * len(part)
 
     def _written(self, x_PN: Tensor) -> Tensor:
         """(slices, entries) -> (slices, bytes): scales, then codes. The rest stays in `x_PN`."""

@@ -7,7 +7,7 @@
             most bits
     again:  when what the slower formats took is `_SHARE` of the time since
 
-A step is timed from the first bucket of one backward pass to that of the next, so what hides behind
+A step is timed from the end of one gradient exchange to the end of the next, so what hides behind
 computing costs nothing. It may hold an evaluation or a save, so one step alone decides nothing. All
 formats share one residual, so a change loses nothing. Choices follow from seconds and are not
 repeatable; a resumed run goes on with its own.
@@ -57,10 +57,11 @@ class WireChoice:
         self._began: float | None = None
 
     def go_on_with(self, bits: int) -> None:
-        """Take the choice of an earlier job, if it is one of these formats. Local."""
-        if bits in self._formats:
+        """Start anew with the choice of an earlier job, if it is one of these formats. Local."""
+        known = bits in self._formats
+        if known:
             self.chosen = bits
-            self._steps, self._began = self._run(_LEAST_STEPS), None
+        self._steps, self._began = self._run(_LEAST_STEPS if known else _SETTLING_STEPS), None
 
     def next(self) -> int:
         """Collective where a round of a trial ends, else local. The bits of the next step."""

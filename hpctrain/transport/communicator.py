@@ -256,6 +256,10 @@ class GpuReducer(DenseReducer, Protocol):
     averages: bool
     """Whether sums are divided by the number of ranks on their way; at first they are not."""
 
+    def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
+        """Open the connections that sums of these buckets need; they stay unchanged. Collective."""
+        ...
+
     def between(self, parties: Sequence[Sequence[int]]) -> GpuParties:
         """Collective. Equally large parties of ranks, which hold all ranks once."""
         ...

@@ -104,17 +104,19 @@ class NcclReducer:
         wire = bucket
         if self._wire is not None and bucket.dtype != self._wire:
             wire = self._rounded(index, bucket, self._wire)
-        scatter = self._scatter and wire.numel() % self._comm.size == 0
-        if scatter:
-            mine = wire.view(self._comm.size, -1)[self._comm.rank]
-            work = _reduce_scatter(mine, wire, group=self._group, async_op=True)
-        else:
-            kind = dist.ReduceOp.AVG if self.averages else dist.ReduceOp.SUM
-            work = dist.all_reduce(wire, kind, group=self._group, async_op=True)
-        assert work is not None
+        work = self._reduce(wire)
         self._works.append(work)
         self._started.append((work, bucket, wire))
-        self._count(wire, ways=1 if scatter else 2)
+        self._count(wire, ways=1 if self._scatters(wire) else 2)
+
+    def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
+        """Reduce zeros of each bucket's size, so that no later `start` blocks. Collective.
+
+        NCCL chooses its algorithm by size, dtype and operation. Since release 2.22 it connects an
+        algorithm at its first use, and blocks until all ranks have come.
+        """
+        for bucket in {bucket.numel(): bucket for bucket in buckets}.values():
+            self._reduce(bucket.new_zeros(bucket.shape, dtype=self._wire or bucket.dtype)).wait()
 
     def finish(self) -> None:
         with timed(self._comm.ledger):
@@ -148,6 +150,22 @@ class NcclReducer:
                 torch.cuda.synchronize()  # before 2.6 torch aborts sums that have not ended
             self._comm.barrier()
             _leave(self._group)
+
+    def _scatters(self, wire: torch.Tensor) -> bool:
+        """Return whether this tensor is reduce-scattered instead of all-reduced. Local."""
+        return self._scatter and wire.numel() % self._comm.size == 0
+
+    def _reduce(self, wire: torch.Tensor) -> dist.Work:
+        """Queue the reduction of a tensor, in place. Collective."""
+        work: dist.Work | None
+        if self._scatters(wire):
+            mine = wire.view(self._comm.size, -1)[self._comm.rank]
+            work = _reduce_scatter(mine, wire, group=self._group, async_op=True)
+        else:
+            kind = dist.ReduceOp.AVG if self.averages else dist.ReduceOp.SUM
+            work = dist.all_reduce(wire, kind, group=self._group, async_op=True)
+        assert work is not None
+        return work
 
     def _spread_uneven(self, vector: torch.Tensor) -> None:
         """Parts of equal length travel, of which the last entry may not count."""

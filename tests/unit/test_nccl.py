@@ -77,6 +77,8 @@ def test_no_sum_of_a_step_waits_for_a_rank_that_is_elsewhere(gpu):
     def rank_program(comm):
         other = comm.duplicate()
         reducers = [NcclReducer(comm, names=["a"]) for _ in range(2)]
+        for reducer in reducers:
+            reducer.warm_up([torch.ones(3, device="cuda")])
         return [one_sum(reducer, comm, other.barrier) for reducer in reducers]
 
     assert run_threads(2, rank_program, only_waits=True) == [[[2.0] * 3] * 2] * 2
