@@ -101,7 +101,7 @@ def _hdf5(path: Path) -> Any:
     try:
         import h5py
     except ImportError:
-        raise BackendError(f'{path}: needs h5py: pip install "hpctrain[hdf5]"') from None
+        raise BackendError(f"{path}: needs h5py: pip install h5py") from None
     # Nobody writes there, and some file systems know no locks.
     return h5py.File(path, "r", locking=False)
 

@@ -78,7 +78,7 @@ def _survey(table: NamedColumns) -> Survey:
     try:
         import pandas
     except ImportError:
-        need = 'data.kind = "table" needs pandas: pip install "hpctrain[table]"'
+        need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
     files = files_of(table)
     path, frames = files["train"], {key: _read(file, table) for key, file in files.items()}
@@ -148,7 +148,7 @@ def _read(path: Path, table: NamedColumns) -> Any:
         try:
             frame = pandas.read_parquet(path, **table.options)
         except ImportError:
-            need = f'{path}: needs pyarrow: pip install "hpctrain[table]"'
+            need = f"{path}: needs pyarrow: pip install pyarrow"
             raise BackendError(need) from None
         except TypeError as error:
             raise ConfigError(f"data.options are those of pandas.read_parquet: {error}") from None

@@ -57,9 +57,7 @@ def load(table: ImageFolder, node: Communicator, seed: int) -> DataSets:
     try:
         import PIL  # noqa: F401
     except ImportError:
-        raise BackendError(
-            'data.kind = "images" needs Pillow: pip install "hpctrain[images]"'
-        ) from None
+        raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
     check_images(table, 3, table.side, table.side)
     found = agree(node, lambda: {"found": _look(table)})["found"]
     classes, files, doubt, every = found

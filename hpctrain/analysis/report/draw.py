@@ -95,7 +95,7 @@ def chart(curves: Sequence[Curve], across: str, *, log: int = 0) -> str:
         from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
     except ImportError:
         raise BackendError(
-            'the page needs matplotlib: pip install "hpctrain[report]"; without it: --no-page'
+            "the page needs matplotlib: pip install matplotlib; without it: --no-page"
         ) from None
     with matplotlib.rc_context({"svg.fonttype": "none", "font.size": 9}):
         figure = Figure(figsize=(4.4, 2.3), layout="constrained")
