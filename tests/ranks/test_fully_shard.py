@@ -351,6 +351,8 @@ def evaluate(model):
 def evaluating(kind, when, mesh, comm, out, steps):
     """Resume from `out` and train up to `steps`; return the steps taken and the final loss."""
     (model, optimizer), taken = with_root_parameters(mesh), []
+    if when == "before the entry point":
+        evaluate(model)
     with door_of(kind, model, optimizer, comm.duplicate(), out) as sync:
         if when == "before the loop":
             evaluate(model)
@@ -364,7 +366,7 @@ def evaluating(kind, when, mesh, comm, out, steps):
     return taken, evaluate(model)
 
 
-@pytest.mark.parametrize("when", ["before the loop", "after each step"])
+@pytest.mark.parametrize("when", ["before the entry point", "before the loop", "after each step"])
 @pytest.mark.parametrize("kind", ["track", "dense", "average"])
 def test_an_evaluation_changes_no_checkpoint(comm, mesh, kind, when, tmp_path_factory):
     folder = comm.broadcast_json(str(tmp_path_factory.mktemp(kind)) if comm.rank == 0 else None)

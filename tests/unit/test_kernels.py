@@ -18,6 +18,7 @@ from hpctrain.compress.few_bits import FourBits
 from hpctrain.config.read import from_mapping
 from hpctrain.exchange import Dense, Topk
 from hpctrain.start import run_on
+from hpctrain.sync import Average, Qsparse
 from hpctrain.trainer.build import Options, World
 from hpctrain.transport.threads import run_threads
 
@@ -148,3 +149,19 @@ def test_an_import_that_fails_on_another_node_is_reported(capsys, monkeypatch):
     host, _ = run_threads(2, rank_program, node_of=[0, 1])
     cause = f" on {host}, because numba cannot be loaded (OSError: libllvmlite.so is missing)"
     assert_one_warning(capsys, INT4, cause)
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [(Average(every=1, wire_dtype="int4"), INT4), (Qsparse(every=1), TOPK)],
+    ids=["average", "qsparse"],
+)
+def test_reconcile_reports_the_fallback(rule, expected, capsys, monkeypatch):
+    def rank_program(comm):
+        model = nn.Linear(520, 520)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        hpctrain.reconcile(model, optimizer, rule, comm=comm).join()
+
+    monkeypatch.setitem(sys.modules, "numba", None)
+    run_threads(2, rank_program, node_of=[0, 1])
+    assert_one_warning(capsys, expected)

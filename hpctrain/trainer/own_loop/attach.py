@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from hpctrain.errors import UsageError, say
 from hpctrain.exchange import Auto, Dense, ExchangeConfig
-from hpctrain.models.spread import is_spread
+from hpctrain.models.spread import is_spread, reshard
 from hpctrain.trainer.cores import find_cores
 from hpctrain.trainer.own_loop.apart import EqualSteps
 from hpctrain.trainer.own_loop.attached import Attached
@@ -80,6 +80,7 @@ def attach(
     abort_s = argument_seconds("attach(abort_s=...)", abort_s)
     comm = ranks_for(comm)
     finish_joined(comm)
+    reshard(model)
     by_hand = optimizer is None
     if optimizer is None:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)

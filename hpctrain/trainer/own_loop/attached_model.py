@@ -62,6 +62,7 @@ class AttachedModel:
 
     inside: Communicator | None = None
     replicas = None
+    may_recover = False
 
     def __init__(
         self,

@@ -22,9 +22,10 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from hpctrain.compress.kernels import report_fallbacks
 from hpctrain.errors import UsageError
 from hpctrain.models.flat import FlatModel
-from hpctrain.models.spread import by_slot, of_slot
+from hpctrain.models.spread import by_slot, of_slot, reshard
 from hpctrain.optimiser.base import AppliedUpdate
 from hpctrain.state import State
 from hpctrain.sync import Leader, SyncConfig
@@ -82,6 +83,7 @@ def reconcile(
             "Average(every=8)). A loop that updates by hand takes an optimizer for it, such as "
             "torch.optim.SGD(model.parameters(), lr=lr)"
         )
+    reshard(model)
     require_own(model, optimizer)
     for rule in rules:
         _require_fit(rule)
@@ -126,16 +128,17 @@ class Reconciled(Door, Model):
             same_optimizer(comm, optimizer)
         alone, group = Replicas.make(peers, range(peers.size)), optimizer.param_groups[0]
         lr = float(group.get("initial_lr", group["lr"]))  # the former where a schedule warms up
-        self._rules = make_rules(
-            rules,
-            Levels.of(peers, os.environ).groups,
-            alone,
-            peers,
-            self._flat,
-            AppliedUpdate(),  # its own optimizer's memory stays with each rank
-            partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=lr),
-            held=self._parts,
-        )
+        with report_fallbacks(comm):
+            self._rules = make_rules(
+                rules,
+                Levels.of(peers, os.environ).groups,
+                alone,
+                peers,
+                self._flat,
+                AppliedUpdate(),  # its own optimizer's memory stays with each rank
+                partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=lr),
+                held=self._parts,
+            )
         self.algorithm = ", ".join(self._rules.names)
         self._vector = TravellingVector(self._flat, {}, alone.inside, held=self._parts)
         self._all = ReplicaGroup(peers, alone.of_rank, (0,) * peers.size, self._vector.size)

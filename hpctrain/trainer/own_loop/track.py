@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from hpctrain.errors import UsageError
+from hpctrain.models.spread import reshard
 from hpctrain.trainer.own_loop.door import Door, finish_joined, ranks_for, script_on
 from hpctrain.trainer.own_loop.model import Model
 from hpctrain.trainer.own_loop.this_rank import ddp_command
@@ -87,6 +88,7 @@ def tracked(
     ranks = ranks_for(comm)
     finish_joined(ranks)
     inner = unwrapped(model)
+    reshard(inner)
     doors = script_on(ranks).doors
     known = next((door for door in doors if unwrapped(door.model.given) is inner), None)
     if known is not None:

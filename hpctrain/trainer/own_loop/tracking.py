@@ -30,7 +30,7 @@ from hpctrain.errors import (
     say,
 )
 from hpctrain.models.layout import lay_like_parameters
-from hpctrain.models.spread import is_spread, slot_of
+from hpctrain.models.spread import is_spread, reshard, slot_of
 from hpctrain.runs import environment
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.progress import Progress
@@ -123,6 +123,8 @@ class Tracking:
         self._rounds, self._began_s, self._reason = 0, time.monotonic(), stop.NONE
         self.loaders = {n: one for n, one in objects.items() if isinstance(one, TrackedLoader)}
         self._loops = Loops(self.loaders.values())
+        for model in models:
+            reshard(model.given)
         spread = [p for model in models for p in model.given.parameters() if is_spread(p)]
         self._party = party_of(comm, spread[0]) if spread else None
         apart = self._replicas is not None
@@ -403,7 +405,7 @@ class Tracking:
         own = self._parts()  # also refuses at once what could not be saved later
         checked = [f"model.{number}" for number in range(len(self._models))]
         checked += [name for name, kept in self._kept.items() if kept.is_optimizer]
-        may_recover = any(getattr(model, "may_recover", False) for model in self._models)
+        may_recover = any(model.may_recover for model in self._models)
         keeper.require_finite(own, checked, may_recover=may_recover)
         if found := keeper.found:
             stored = restore.load_counters(found.path)
