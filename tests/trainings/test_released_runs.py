@@ -1,6 +1,6 @@
-"""Runs that commits 33bdb2e and 3dc830d left half way go on with today's code.
+"""Runs that commits 33bdb2e, 3dc830d and a6534b3 (0.2.0) left half way resume with today's code.
 
-`make.py.txt` in tests/released, and in its folder of the later commit, made them.
+`make.py.txt` in tests/released, and in its folders of the later commits, made them.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ RUNS = EXPECTED["runs"]
 LATER = RELEASED / "3dc830d"
 LATER_EXPECTED = json.loads((LATER / "expected.json").read_text())
 LATER_RUNS = LATER_EXPECTED["runs"]
+V020 = RELEASED / "a6534b3"
+V020_EXPECTED = json.loads((V020 / "expected.json").read_text())
 
 
 @pytest.fixture
@@ -70,6 +72,27 @@ def test_runs_of_the_later_commit_go_on_as_if_never_stopped(name, tmp_path):
     found = resume(run, 2)
     same = rounds_alike(LATER_EXPECTED)
     assert {key: found[key] for key in expected} == (expected if same else near(expected))
+
+
+@pytest.mark.parametrize("name", V020_EXPECTED["runs"])
+def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tmp_path):
+    run = shutil.copytree(V020 / name, tmp_path / "run")
+    stopped, expected = (V020_EXPECTED["runs"][name][key] for key in ("stopped", "losses"))
+    found = resume(run, 2)
+    same = rounds_alike(V020_EXPECTED)
+    assert {key: found[key] for key in expected} == (expected if same else near(expected))
+    steps = [line["step"] for line in lines(run) if line["attempt"] == 2]
+    assert min(steps) > stopped, "the run started over instead of resuming"
+
+
+@pytest.mark.parametrize("name", [*V020_EXPECTED["runs"], *V020_EXPECTED["scripts"]])
+def test_status_and_export_read_a_folder_of_0_2_0(name, tmp_path, capsys):
+    run = shutil.copytree(V020 / name, tmp_path / "run")
+    stopped = (V020_EXPECTED["runs"] | V020_EXPECTED["scripts"])[name]["stopped"]
+    assert run_command_line(["status", str(run)]) == 0
+    assert re.search(rf"stopped \(attempt 1\).*step-{stopped:08d}", capsys.readouterr().out, re.S)
+    assert run_command_line(["export", str(run)]) == 0, capsys.readouterr()
+    assert (run / "model.safetensors").is_file()
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -43,7 +43,8 @@ AT_ONCE = [
 @pytest.mark.parametrize("line", LINES)
 def test_command_and_options_are_known(line, capsys):
     words = words_of(line)
-    end = words.index("--") if "--" in words else len(words)
+    # What follows `--`, or the script of `run --ddp`, is passed on to the script.
+    end = next((n for n, word in enumerate(words) if word in ("--", "train.py")), len(words))
     assert run_command_line([*words[:end], "--help", *words[end:]]) == 0, capsys.readouterr()
     assert "Usage: hpctrain" in capsys.readouterr().out
 
@@ -64,6 +65,7 @@ def test_it_runs(line, tmp_path, monkeypatch, capsys):
     shutil.copy(RELEASED / "dense-sgd" / "config.toml", "my.toml")
     shutil.copytree(RELEASED / "dense-sgd", "runs/my")
     Path("mycluster.toml").write_text(SITE)
+    Path("train.py").touch()
     monkeypatch.setenv("HPCTRAIN_SITES", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))  # no scheduler of this place is asked
     words = words_of(line)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path
@@ -53,6 +54,8 @@ def lost_from(was: Schema, now: Schema, root: Schema, where: str) -> list[str]:
     """The same for two single choices."""
     if "const" in was:
         typed = now.get("type") == TYPES[type(was["const"])]
+        # The table of a custom method takes only a kind such as "module:Class".
+        typed = typed and bool(re.search(now.get("pattern", ""), str(was["const"])))
         kept = now["const"] == was["const"] if "const" in now else typed
         return [] if kept else [f"{where} = {was['const']}"]
     if "const" in now or not includes(now, was):

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import importlib
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 NAMES = Path(__file__).parents[1] / "released" / "names.txt"
+LIBRARIES = {f"hpctrain.callbacks.{name}": name for name in ("lightning", "transformers")}
+"""The optional library that a module imports."""
 
 
 def documented() -> dict[str, list[str]]:
@@ -23,6 +26,9 @@ def documented() -> dict[str, list[str]]:
 
 @pytest.mark.parametrize(("module", "names"), documented().items())
 def test_a_documented_name_can_be_imported(module, names):
+    if module in LIBRARIES and find_spec(LIBRARIES[module]) is None:
+        assert find_spec(module), f"{module} is gone"
+        pytest.skip(f"needs `pip install {LIBRARIES[module]}`")
     found = importlib.import_module(module)
     missing = [name for name in names if not hasattr(found, name)]
     assert not missing, f"{module} no longer has {', '.join(missing)}"
@@ -33,7 +39,8 @@ def test_a_documented_name_can_be_imported(module, names):
 def test_an_old_name_is_not_a_second_copy():
     """Else a `State` from the old place would be no `State` at the new one."""
     for module in documented():
-        importlib.import_module(module)
+        if module not in LIBRARIES:
+            importlib.import_module(module)
     loaded: dict[str, set[int]] = {}
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] == "hpctrain" and getattr(module, "__file__", None):

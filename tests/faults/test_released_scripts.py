@@ -1,0 +1,50 @@
+"""Scripts that 0.2.0 stopped half way resume with today's code, for each entry point.
+
+`tests/released/a6534b3/make.py.txt` wrote the run folders and the expected losses.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from importlib.metadata import version
+from importlib.util import find_spec
+
+import pytest
+
+from tests.faults.conftest import ROOT, Jobs
+from tests.released.arithmetic import rounds_alike
+
+RELEASED = ROOT / "tests" / "released" / "a6534b3"
+EXPECTED = json.loads((RELEASED / "expected.json").read_text())
+LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accelerate"]}
+"""The optional libraries that a script needs."""
+
+
+def resume_and_compare(jobs: Jobs, name: str) -> None:
+    """Resume a script's run on two ranks, and compare every loss with the uninterrupted run's."""
+    libraries = LIBRARIES.get(name, [])
+    if not all(map(find_spec, libraries)):
+        pytest.skip(f"needs `pip install {' '.join(libraries)}`")
+    run = shutil.copytree(RELEASED / name, jobs.folder / "run")
+    shutil.copy(RELEASED / "script.py.txt", jobs.folder / "script.py")
+    job = jobs.command(2, "run", "--ddp", "--out", str(run), "script.py", name)
+    assert job.wait() == 0, job.text()
+    status = json.loads((run / "status.json").read_text())
+    assert (status["state"], status["attempt"]) == ("complete", 2)
+    assert status["step"] == EXPECTED["scripts"][name]["steps"]
+    same_libraries = all(version(one) == EXPECTED["libraries"][one] for one in libraries)
+    bitwise = same_libraries and rounds_alike(EXPECTED)
+    for rank, expected in enumerate(EXPECTED["scripts"][name]["losses"]):
+        found = [*map(float, (jobs.folder / f"losses.{rank}").read_text().split())]
+        assert found == (expected if bitwise else pytest.approx(expected, rel=1e-3)), f"rank {rank}"
+
+
+@pytest.mark.parametrize("name", [name for name in EXPECTED["scripts"] if name not in LIBRARIES])
+def test_a_custom_training_loop_resumes_inside_an_epoch(jobs: Jobs, name):
+    resume_and_compare(jobs, name)
+
+
+@pytest.mark.parametrize("name", LIBRARIES)
+def test_a_callback_resumes_inside_an_epoch(jobs: Jobs, name):
+    resume_and_compare(jobs, name)
