@@ -1,4 +1,4 @@
-"""Fixtures for all tests: real data, and programs started under the launcher."""
+"""Fixtures for all tests: isolation, real data, and programs started under the launcher."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
+
+from tests import isolation
 
 ROOT = Path(__file__).resolve().parent.parent
 # Tests start more ranks than a workstation has GPUs, and their numbers are those of a CPU.
@@ -46,6 +48,20 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     folder = session.config.stash.get(OWN_TEMP, None)
     if folder is not None and not exitstatus:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def pytest_unconfigure() -> None:
+    isolation.clean_up()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Isolate a test together with its fixtures of every scope, which a fixture could not do."""
+    if item.path.is_relative_to(ROOT / "tests" / "cluster"):  # they use the installed schedulers
+        return (yield)
+    # `pytest tests/contract --own mine:Vote` finds mine.py in the working directory.
+    with isolation.isolated(keep_directory=item.path.is_relative_to(ROOT / "tests" / "contract")):
+        return (yield)
 
 
 def pytest_collection_finish() -> None:
@@ -106,7 +122,10 @@ def start_ranks() -> Iterator[Callable[..., Launched]]:
     started: list[Launched] = []
 
     def start(
-        ranks: int, *arguments: str | Path, env: Mapping[str, str] | None = None, cwd: Path = ROOT
+        ranks: int,
+        *arguments: str | Path,
+        env: Mapping[str, str] | None = None,
+        cwd: Path | None = None,
     ) -> Launched:
         command = [str(ROOT / "tools" / "launch"), str(ranks), "--", sys.executable]
         process = subprocess.Popen(

@@ -18,6 +18,8 @@ import os
 import subprocess
 from pathlib import Path
 
+from tests.isolation import system_path
+
 HPCTRAIN = r"""#!/bin/bash
 n=$(($(cat "$FAKE/starts" 2>/dev/null || echo 0) + 1))
 echo "$n" >"$FAKE/starts"
@@ -115,7 +117,7 @@ class Fakes:
     def variables(self, **more: object) -> dict[str, str]:
         """The environment of a SLURM batch script, as far as ours look at it."""
         return {
-            "PATH": f"{self.bin}:/usr/bin:/bin",
+            "PATH": f"{self.bin}:{system_path()}",
             "FAKE": str(self.folder),
             "TMPDIR": str(self.folder),
             "LC_ALL": "C.UTF-8",

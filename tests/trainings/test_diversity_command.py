@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from conftest import ROOT, outside_any_launch
+from conftest import outside_any_launch
 from rich.console import Console
 
 from hpctrain.analysis.diversity import DiversityReport, measure_run
@@ -199,7 +199,7 @@ def test_from_the_command_line(run_folder, tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "hpctrain", "diversity", "--checkpoint", run_folder / "checkpoints" /
          "step-00000012", "--layers", "--json", record],
-        env=outside_any_launch(), cwd=ROOT, capture_output=True, text=True, check=False,
+        env=outside_any_launch(), capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     shown = " ".join(done.stdout.split())

@@ -27,6 +27,7 @@ from hpctrain.launch.container import (
 from hpctrain.launch.hybrid import family_of, folders_of
 from hpctrain.launch.image import LABEL_MPI, check_family, labels
 from hpctrain.launch.recipe import checkout
+from tests.isolation import system_path
 
 ROOT = Path(__file__).resolve().parents[2]
 HYDRA = "HYDRA build details:\n    Version: 5.0.2"
@@ -61,7 +62,7 @@ def tools(tmp_path, monkeypatch):
     """A folder that is the whole PATH besides the system's own, and the working folder."""
     folder = tmp_path / "bin"
     folder.mkdir()
-    monkeypatch.setenv("PATH", f"{folder}:/usr/bin:/bin")
+    monkeypatch.setenv("PATH", f"{folder}:{system_path()}")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     for name in ("TMPDIR", "HPCTRAIN_DATA", "APPTAINER_CACHEDIR"):
         monkeypatch.delenv(name, raising=False)

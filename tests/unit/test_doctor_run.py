@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from conftest import ROOT, outside_any_launch
+from conftest import outside_any_launch
 from test_doctor import facts
 
 from hpctrain.cli.main import run_command_line
@@ -41,7 +41,7 @@ def test_alone_it_examines_this_process_and_survives_a_crash_of_mpi(tmp_path: Pa
     done = subprocess.run(
         [sys.executable, "-m", "hpctrain", "doctor", "--json", "--out", str(folder / "runs")],
         env={**outside_any_launch(), "PYTHONPATH": str(hidden.parent)},
-        cwd=ROOT, capture_output=True, text=True, check=False, timeout=120,
+        capture_output=True, text=True, check=False, timeout=120,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     content = json.loads(done.stdout)
@@ -65,7 +65,7 @@ def test_topology_alone_loads_no_mpi() -> None:
         "assert not {'mpi4py', 'torch', 'horovod'} & set(sys.modules)\n"
     )
     done = subprocess.run(
-        [sys.executable, "-c", code], cwd=ROOT, env=outside_any_launch(), capture_output=True,
+        [sys.executable, "-c", code], env=outside_any_launch(), capture_output=True,
         text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr

@@ -211,8 +211,7 @@ def test_a_dry_run_prints_the_script_and_writes_nothing(submit, fakes):
     assert out.startswith("#!/bin/bash\n")
     assert "sbatch --test-only ended with 1: sbatch: Job 7" in err
     (fakes.bin / "sbatch").unlink()
-    if not Path("/usr/bin/sbatch").exists():
-        assert submit(CONFIG, *SLURM, "--dry-run")[0] == 0
+    assert submit(CONFIG, *SLURM, "--dry-run")[0] == 0
     assert files() == []
 
 

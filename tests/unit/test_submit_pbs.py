@@ -15,6 +15,7 @@ from hpctrain.cli.main import run_command_line
 from hpctrain.launch.job import Program
 from hpctrain.runs.folder import RunFolder
 from hpctrain.runs.schedulers.table import SCHEDULERS
+from tests.isolation import system_path
 
 CONFIG = str(Path(__file__).resolve().parents[2] / "configs" / "digits.toml")
 
@@ -30,7 +31,7 @@ def pbs(tmp_path: Path, fakes: Fakes, monkeypatch: pytest.MonkeyPatch) -> Pbs:
     server = Pbs.create(
         tmp_path / "pbs",
         nodes={"n1": 4, "n2": 4},
-        path=f"{fakes.bin}:/usr/bin:/bin",
+        path=f"{fakes.bin}:{system_path()}",
         variables={"FAKE": str(fakes.folder)},
         kill_delay_s=0.5,
     )
@@ -162,7 +163,7 @@ def test_what_qsub_says_is_passed_on(pbs, submit):
 
 
 def test_a_comment_that_cannot_be_read_is_no_error(fakes, monkeypatch):
-    monkeypatch.setenv("PATH", f"{fakes.bin}:/usr/bin:/bin")
+    monkeypatch.setenv("PATH", f"{fakes.bin}:{system_path()}")
     monkeypatch.setenv("FAKE", str(fakes.folder))
     monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_AFTER_S", 0.0)
     fakes.add("qstat")
@@ -252,7 +253,8 @@ def test_the_script_may_run_on_another_node(tmp_path):
     agent = tmp_path / "agent"
     agent.write_text(f'#!/bin/sh\necho "$1" >{tmp_path}/node; shift; exec bash -c "$*"\n')
     agent.chmod(0o755)
-    server = Pbs.create(tmp_path / "pbs", nodes={"n1": 1, "n2": 1}, agent=str(agent))
+    nodes = {"n1": 1, "n2": 1}
+    server = Pbs.create(tmp_path / "pbs", nodes=nodes, path=system_path(), agent=str(agent))
     done = subprocess.run(
         [server.root / "bin" / "qsub", "-j", "oe", "-o", "out"],
         input='pwd; echo "$PBS_JOBID" "$#"; exit 75\n', cwd=tmp_path, text=True, check=True,
