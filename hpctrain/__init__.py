@@ -90,10 +90,14 @@ class _Moved(MetaPathFinder, Loader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         parent, _, child = spec.name.rpartition(".")
-        return importlib.import_module(_MOVED.get(spec.name) or f"{_MOVED[parent]}.{child}")
+        module = importlib.import_module(_MOVED.get(spec.name) or f"{_MOVED[parent]}.{child}")
+        spec.loader_state = module.__spec__
+        return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """The module has run already."""
+        """Restore the module's own spec, which importlib has replaced with that of the old path."""
+        assert module.__spec__ is not None
+        module.__spec__ = module.__spec__.loader_state
 
 
 # Before the finder of files, which would load a moved package's modules a second time.

@@ -26,6 +26,7 @@ from torch.optim.optimizer import (
 from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+import hpctrain
 from hpctrain.verify.record import CannotFollow, ScriptRecorder
 
 _AROUND = ("DistributedDataParallel", "DataParallel", "OptimizedModule")
@@ -46,6 +47,7 @@ def install(seen: ScriptRecorder, folder: Path) -> None:
     _gradients(seen)
     _seeds(seen)
     _files(seen, folder)
+    _entry_points(seen)
     _before(LRScheduler, "step", lambda *_, **__: seen.schedule())
     _before(ReduceLROnPlateau, "step", lambda _, metrics, *__, **___: seen.plateau(metrics))
     register_optimizer_step_pre_hook(seen.begin_step)
@@ -69,6 +71,17 @@ def _before(owner: Any, name: str, tell: Callable[..., None]) -> None:
         return function
 
     _instead(owner, name, telling)
+
+
+def _entry_points(seen: ScriptRecorder) -> None:
+    """Note a call of `attach` or `reconcile`, which average a model's buffers when they end."""
+
+    def call(name: str, *args: Any, **kwargs: Any) -> Any:
+        seen.trace.attached = True
+        return hpctrain.__getattr__(name)(*args, **kwargs)  # imports it only now
+
+    for name in ("attach", "reconcile"):
+        setattr(hpctrain, name, partial(call, name))
 
 
 def _loaders(seen: ScriptRecorder) -> None:

@@ -28,7 +28,6 @@ def main(folder: Path, steps: int, limit_s: float, words: list[str]) -> None:
     rank, size = launch.rank, launch.size or 1
 
     def end() -> None:
-        seen.trace.attached = "hpctrain.trainer.own_loop.attach" in sys.modules
         seen.trace.lossy |= any(f"hpctrain.exchange.{one}" in sys.modules for one in _LOSSY)
         try:
             trace.write(seen.batches, folder / f"batches-{rank}")

@@ -132,7 +132,7 @@ class Trace:
     synced: bool = False
     """Whether that sees the samples of all ranks."""
     attached: bool = False
-    """Whether hpctrain itself holds the ranks together."""
+    """Whether the script has called `hpctrain.attach` or `hpctrain.reconcile`."""
     lossy: bool = False
     """Whether gradients are sent with fewer bits, or not whole."""
     eps: float = 0.0

@@ -47,6 +47,46 @@ def test_a_sound_script_raises_no_alarm(script, tmp_path):
     assert not [*tmp_path.iterdir()]  # its checkpoints are not written here
 
 
+BATCH_NORM = """
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
+import hpctrain
+from hpctrain import attach  # an import alone does not attach anything
+
+torch.manual_seed(0)
+data = TensorDataset(torch.randn(256, 6), torch.randint(0, 3, (256,)))
+model = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 3))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+{distribute}
+loader = hpctrain.share(DataLoader(data, batch_size=16, shuffle=True))
+for epoch in range(3):
+    for inputs, targets in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+"""
+DDP = """
+dist.init_process_group("gloo")
+model = DistributedDataParallel(model, broadcast_buffers=False)
+"""
+
+
+@pytest.mark.parametrize(
+    ("distribute", "level", "code"),
+    [(DDP, "fault", 65), ("sync = attach(model, optimizer)", "note", 0)],
+    ids=["ddp", "attach"],
+)
+def test_unequal_buffers_are_a_fault_unless_attach_averages_them(distribute, level, code, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(BATCH_NORM.format(distribute=distribute))
+    found = verified(script, tmp_path)
+    levels = [one["level"] for one in found["findings"] if one["check"] == "statistics"]
+    assert (levels, found["exit_code"]) == ([level], code), found["findings"]
+
+
 def test_an_error_of_the_script_is_shown_whole_and_once(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(
