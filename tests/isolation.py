@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.trainer.own_loop import variables
+
 SCHEDULER_COMMANDS = frozenset(
     {"sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"}
     | {"pbsdsh", "pbsnodes", "qalter", "qdel", "qselect", "qsig", "qstat", "qsub"}
@@ -87,6 +89,8 @@ def isolated(*, keep_directory: bool = False) -> Iterator[None]:
         patch.setenv("HOME", str(folder / "home"))
         # Shared by the tests of a process: Matplotlib would list all fonts again for each.
         patch.setenv("XDG_CACHE_HOME", os.path.join(_scratch().name, "cache"))
+        # A script's run folder is relative to where hpctrain was imported, which is the checkout.
+        patch.setattr(variables, "_AT_IMPORT", os.curdir)
         if not keep_directory:
             patch.chdir(folder / "work")
             patch.setenv("PWD", str(folder / "work"))

@@ -8,7 +8,7 @@ a loop does between that and the update means what it means in one process.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import nn
@@ -24,10 +24,12 @@ from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.before_update import require_own
 from hpctrain.trainer.own_loop.door import finish_joined, ranks_for, script_on
 from hpctrain.trainer.own_loop.passes import RUNNING, At, Passes, passes_over
-from hpctrain.trainer.own_loop.shared_loader import SharedLoader
 from hpctrain.trainer.own_loop.together import each, together
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import argument_seconds
+
+if TYPE_CHECKING:
+    from hpctrain.trainer.own_loop.shared_loader import SharedLoader
 
 
 def attach(
@@ -143,6 +145,8 @@ def share(
     Raises:
         UsageError: its batches cannot be divided; with what to do.
     """
+    from hpctrain.trainer.own_loop.shared_loader import SharedLoader
+
     comm = ranks_for(comm)
 
     def weigh(factor: float) -> None:
