@@ -277,10 +277,10 @@ def _wait(site: Site) -> list[str]:
 
 
 def _ending(site: Site, parts: Parts) -> list[str]:
-    # When a rank aborts, Open MPI's mpirun returns that rank's code. Other launchers kill the
-    # remaining ranks and return 137 or 143, so these two do not prove that a rank died first.
+    # After a rank's abort, Open MPI's mpirun and srun with PMIx return that rank's code. Others
+    # return the 137 or 143 of the ranks that they kill, which does not prove that one died first.
     killed = '[ "$rc" -gt 128 ]'
-    if not by_open_mpi(site):
+    if not (by_open_mpi(site) or (site.launcher == "srun" and site.srun_mpi.startswith("pmix"))):
         killed += ' && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]'
     return [
         "# The run's own word on how it ended counts. Launchers hide exit codes (PALS, srun with",

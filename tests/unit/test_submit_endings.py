@@ -92,29 +92,39 @@ def test_a_launcher_that_stays_when_the_ranks_have_left_holds_no_job(runs, after
     assert waits <= slept.count("3") <= waits + 5, "and what it takes to write status.json"
 
 
-@pytest.mark.parametrize(("state", "code"), [("complete", 0), ("failed", 70), ("failed", 65)])
-def test_an_end_for_good_is_not_tried_again(state, code, runs):
+@pytest.mark.parametrize(
+    ("state", "code", "launcher", "mpi"),
+    [
+        ("complete", 0, 137, "pmix"),
+        ("failed", 65, 137, "pmix"),
+        ("failed", 70, 70, "pmix"),
+        ("failed", 70, 137, "pmi2"),  # which returns 137 after every abort
+    ],
+)
+def test_an_end_for_good_is_not_tried_again(state, code, launcher, mpi, runs):
     runs.writes("ended", state, code)
-    runs.plan("says:ended:137")
-    assert runs.run_script()[0] == code
+    runs.plan(f"says:ended:{launcher}")
+    script = render(JOB, Site(scheduler="slurm", launcher="srun", srun_mpi=mpi))
+    assert runs.run(quick(script), runs.here)[0] == code
     assert runs.words("scontrol") == []
 
 
-@pytest.mark.parametrize(("code", "launcher"), [(71, 137), (71, 71), (70, 139), (70, 135)])
-def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, runs):
-    """Also where a surviving rank took the crash of another one for an error of its own."""
+@pytest.mark.parametrize(
+    ("code", "launcher", "site"),
+    [
+        (71, 137, {"launcher": "srun"}),
+        (71, 71, {"launcher": "srun"}),
+        (70, 137, {"launcher": "srun"}),
+        (70, 137, {"launcher": "mpirun"}),
+        (70, 139, {"launcher": "srun", "srun_mpi": "pmi2"}),
+    ],
+)
+def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs):
+    """Also where a surviving rank took the death of another one for an error of its own."""
     runs.writes("ended", "failed", code)
     runs.plan(f"says:ended:{launcher}")
-    assert runs.run_script()[0] == (71 if code == 71 else launcher)
-    assert runs.words("scontrol") == ["requeue", "7"]
-
-
-def test_under_mpirun_a_killed_rank_counts_before_the_error_of_another(runs):
-    """After an abort Open MPI returns the rank's own code, so 137 means that one was killed."""
-    runs.writes("ended", "failed", 70)
-    runs.plan("says:ended:137")
-    script = render(JOB, Site(scheduler="slurm", launcher="mpirun"))
-    assert runs.run(quick(script), runs.here)[0] == 137
+    script = render(JOB, Site(scheduler="slurm", **site))
+    assert runs.run(quick(script), runs.here)[0] == (71 if code == 71 else launcher)
     assert runs.words("scontrol") == ["requeue", "7"]
 
 

@@ -126,7 +126,7 @@ if [ "$(wrote job_id)" = "$SLURM_JOB_ID" ]; then
     code=$(wrote exit_code)
     if [ "$code" = null ]; then  # killed before it could say more
         [ "$rc" -ne 0 ] || rc=1
-    elif [ "$code" = 70 ] && [ "$rc" -gt 128 ] && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]; then
+    elif [ "$code" = 70 ] && [ "$rc" -gt 128 ]; then
         echo "job $job: a rank was killed ($rc), and another one then failed with $code"
     elif [ "$code" != "$rc" ]; then
         echo "job $job: the launcher ended with $rc, the run with $code"
