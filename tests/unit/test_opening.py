@@ -83,11 +83,11 @@ def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):
     for name in ("x-001", "x-002"):
         make_run(Path("runs") / name)
     living = take(Path("runs/x-002"), print)
-    assert start(None) == Path("runs/x-001")
+    assert start(None) == tmp_path / "runs/x-001"
     with pytest.raises(FolderTaken, match="x-002: this run is still running"):
         start(Path("runs/x-002"))
     living.release()
-    assert start(None) == Path("runs/x-002")
+    assert start(None) == tmp_path / "runs/x-002"
 
 
 def test_a_start_that_lost_its_folder_while_loading_changes_no_file(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -110,7 +111,7 @@ def test_runs_of_releases_are_read_whole():
     rows = hpctrain.read(RELEASED)
     runs = {row["run"] for row in rows}
     records = {file.parent.name: file.read_text() for file in RELEASED.rglob("metrics.jsonl")}
-    assert runs == {name for name, text in records.items() if '"step", "time_s"' in text}
+    assert runs == {name for name, text in records.items() if re.search('"(step|eval)", "', text)}
     assert all(row["training_loss"] or row["held_out_loss"] for row in rows)
     assert {row["exchange.kind"] for row in rows} >= {"dense", "topk", "delayed"}
 

@@ -167,5 +167,6 @@ def _leave(lease: Lease) -> None:
             for name in sorted(names, reverse=True):  # the claim last
                 (run / name).rename(unused / name)
             shutil.rmtree(unused, ignore_errors=True)
-            run.rmdir()  # not "." itself, where somebody works
+            if place != Path.cwd():  # where somebody works
+                run.rmdir()
     lease.release()

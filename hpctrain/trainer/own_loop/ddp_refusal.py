@@ -73,4 +73,7 @@ def _refuse_inside_ddp(module: nn.Module, inputs: Any) -> None:
 
 
 def _is_ddp_over_ranks(module: nn.Module | None) -> bool:
-    return isinstance(module, DistributedDataParallel) and module.process_group.size() > 1
+    if not isinstance(module, DistributedDataParallel):
+        return False
+    group = getattr(module, "process_group", None)  # a subclass may add children before it has one
+    return group is not None and group.size() > 1

@@ -11,13 +11,14 @@ START_FOLDER = "HPCTRAIN_START_FOLDER"
 """The working directory in which the script was started."""
 
 
-def start_folder() -> Path:
+def start_folder(*, interactive: bool) -> Path:
     """Return the folder to which a script's run folder is relative. Local.
 
     A script may change its working directory at every start, as Hydra does, and must still find its
-    run. Without `hpctrain run`, this is the working directory at `import hpctrain`.
+    run. Without `hpctrain run`, this is the working directory at `import hpctrain`, and in an
+    `interactive` session, such as a notebook, the present one.
     """
-    return Path(os.environ.get(START_FOLDER) or _AT_IMPORT)
+    return Path(os.environ.get(START_FOLDER) or (os.curdir if interactive else _AT_IMPORT))
 
 
 try:
