@@ -27,11 +27,11 @@ def submit(
 ) -> None:
     """Write a job script for SLURM or PBS, keep it in runs/NAME.job, and submit it.
 
-    The job saves and stops before its time limit and continues by itself until the run is complete.
+    The job writes a checkpoint before its time limit and continues, for up to --max-attempts.
 
-    What is not given is taken from the site's profile, where that says it.
+    Options that are not given come from the site's profile.
 
-    Instead of CONFIG.toml, a script of your own that calls hpctrain.track or sync.track: ... --
+    To submit a script that calls hpctrain.track or sync.track, omit CONFIG.toml and end with: --
     python train.py
     """
     from hpctrain.errors import UsageError

@@ -18,14 +18,20 @@ def verify(
         list[str] | None,
         typer.Argument(metavar="PROGRAM", help="A Python script with its arguments."),
     ] = None,
-    ranks: Annotated[int, typer.Option(min=2, help="On how many.")] = 2,
-    steps: Annotated[int, typer.Option(min=2, help="Updates; the last is of a second epoch.")] = 4,
+    ranks: Annotated[int, typer.Option(min=2, help="Number of ranks to run it on.")] = 2,
+    steps: Annotated[
+        int,
+        typer.Option(
+            min=2, help="Number of updates. The last two (of two: one) are in a second epoch."
+        ),
+    ] = 4,
     again: Annotated[
-        str, typer.Option(metavar="WORDS", help='To go on from what it saves: "--resume last.pt".')
+        str,
+        typer.Option(metavar="WORDS", help='Arguments that make it resume: "--resume last.pt".'),
     ] = "",
     json_: Annotated[bool, typer.Option("--json", help="Print JSON instead, for CI.")] = False,
     limit: Annotated[
-        str, typer.Option(metavar="2m", help="How long the script may stand still.")
+        str, typer.Option(metavar="2m", help="Timeout for a script that makes no progress.")
     ] = "2m",
 ) -> None:
     """Does a script compute the same on N ranks? hpctrain verify -- python train.py --lr 0.1.

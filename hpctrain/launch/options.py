@@ -41,11 +41,12 @@ class Option:
 class JobOptions:
     """What a job gets, and how often it starts: as given, else by the site's profile."""
 
-    nodes: Annotated[int, Option(also="-N", least=1)] = 1
-    cpus_per_rank: Annotated[int, Option(also="-c", least=1)] = 1
+    nodes: Annotated[int, Option("Number of nodes.", also="-N", least=1)] = 1
+    cpus_per_rank: Annotated[int, Option("CPU cores for each rank.", also="-c", least=1)] = 1
     queue: Annotated[
         str,
         Option(
+            "The SLURM partition or PBS queue.",
             also="--partition -p",
             pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+-]{0,127}",
             allowed="letters, digits, and any of _ . , @ + -",
@@ -54,7 +55,7 @@ class JobOptions:
     account: Annotated[
         str,
         Option(
-            "Whom the time is charged to.",
+            "The account that is charged.",
             also="-A",
             pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]{0,127}",
             allowed=_NAMES,
@@ -79,23 +80,28 @@ class JobOptions:
             only="slurm",
         ),
     ] = ""
-    exclusive: Annotated[bool, Option("Whole nodes, or not.", also="--shared")] = False
+    exclusive: Annotated[bool, Option("Request whole nodes, or share them.", also="--shared")] = (
+        False
+    )
     spare: Annotated[
         int,
         Option(
-            "SLURM: so many nodes more; they take the place of lost ones within a minute.", least=0
+            "SLURM: number of spare nodes. One replaces a failed node within a minute.", least=0
         ),
     ] = 0
     at_least: Annotated[
         int,
-        Option("SLURM: go on with as few nodes as this, where lost ones leave no more.", least=0),
+        Option("SLURM: after node failures, continue on as few as this many nodes.", least=0),
     ] = 0
     at_once: Annotated[
-        int, Option("So many runs of --seeds and --grid at a time; 0: all.", least=0)
+        int, Option("Number of runs of --seeds and --grid at a time; 0: all.", least=0)
     ] = 0
-    max_attempts: Annotated[int, Option("Starts of a run in all.", least=1)] = 20
+    max_attempts: Annotated[
+        int, Option("Limit on the attempts of a run, the first included.", least=1)
+    ] = 20
     max_failures: Annotated[
-        int, Option("Starts again after a killed rank or node, with no new checkpoint.", least=0)
+        int,
+        Option("Limit on the retries after a lost rank or node without a new checkpoint.", least=0),
     ] = 2
 
     def check(self) -> None:
