@@ -1,16 +1,13 @@
 """A hundred runs, something goes wrong in each: how many are trained in the end without a person?
 
-    python -m benchmarks.random_faults [--system hpctrain|lightning|torchrun] [--count 100]
-                                       [--beside 4] [--seed 0] [--out FILE.json]
+    python -m benchmarks.random_faults [--count 100] [--beside 4] [--seed 0] [--out FILE.json]
 
 Each run is submitted to a real SLURM on four virtual nodes (root; tests/cluster), with one rank on
 each. Every pair of a training and a fault (faults/happen.py) comes up equally often, at a random
-step; the other systems have the same faults at the same steps. A run is good if it completes with
-nobody's help and, to the last bit, as the same training did undisturbed. Steps lost are those made
-before the fault and taken again. Only what a site's own people or time would do is done here: a
-dead node starts again, and a job that SLURM put back into its queue starts after seconds and not
-after two minutes. `--beside` clusters take turns with this machine's cores. Results are added to
-those in FILE.json. Lightning: `pip install lightning` first.
+step. A run is good if it completes unattended and is bitwise identical to the undisturbed one.
+Steps lost are those made before the fault and repeated. The benchmark does only what a site would
+do: it restarts a dead node, and lets a requeued job start after seconds instead of two minutes.
+`--beside` clusters share this machine's cores. Results are added to those in FILE.json.
 """
 
 from __future__ import annotations
@@ -18,9 +15,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
-import os
 import random
-import subprocess
 import sys
 import tempfile
 import time
@@ -31,19 +26,16 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
+from benchmarks.faults.disk import enter_own_mounts, small_disk
 from benchmarks.faults.happen import FAULTS
 from benchmarks.faults.hpctrain_trial import TRAININGS, HpctrainTrial
-from benchmarks.faults.peer_trial import PeerTrial
-from benchmarks.faults.trial import Trial
 from benchmarks.machine import describe_machine
 from tests.cluster.cluster import Cluster, ClusterError
 from tests.cluster.site import Site
 from tests.cluster.slurm import Slurm
 
-DISK_BYTES = 64 << 20
 
-
-def undisturbed(trial: Trial) -> bytes:
+def undisturbed(trial: HpctrainTrial) -> bytes:
     """The model of a training that nothing happens to."""
     trial.submit(0.0, "10m")
     table = trial.finish()
@@ -52,7 +44,7 @@ def undisturbed(trial: Trial) -> bytes:
     return trial.weights()
 
 
-def disturbed(trial: Trial, fault: str, expected: bytes) -> dict[str, Any]:
+def disturbed(trial: HpctrainTrial, fault: str, expected: bytes) -> dict[str, Any]:
     """One run with one fault."""
     happens, step_s, time_limit = FAULTS[fault]
     at = trial.chance.randint(3, 40)
@@ -93,13 +85,8 @@ def clusters(count: int, folder: Path) -> Iterator[list[tuple[Slurm, Path]]]:
     """So many clusters, each with SLURM and a small disk of its own."""
     with contextlib.ExitStack() as stack:
         found = []
-        for number in range(count):
-            disk = folder.with_name(f"{folder.name}.{number}")
-            disk.mkdir()
-            stack.callback(disk.rmdir)
-            mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(disk)]
-            subprocess.run(mount, check=True)
-            stack.callback(subprocess.run, ["umount", "--lazy", str(disk)], check=True)
+        for _ in range(count):
+            disk = stack.enter_context(small_disk())
             up = stack.enter_context(Cluster.up(4, "1gbit", shared=[folder, disk], measure=False))
             found.append((stack.enter_context(Slurm(up)), disk))
         yield found
@@ -108,9 +95,6 @@ def clusters(count: int, folder: Path) -> Iterator[list[tuple[Slurm, Path]]]:
 def main() -> None:
     """Run the trials and add them to the record."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument(
-        "--system", choices=["hpctrain", "lightning", "torchrun"], default="hpctrain"
-    )
     parser.add_argument("--count", type=int, default=100)
     parser.add_argument("--beside", type=int, default=4, help="how many clusters")
     parser.add_argument("--seed", type=int, default=0)
@@ -118,16 +102,13 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file that the trials are added to")
     args = parser.parse_args()
     record = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
-    trials = record.setdefault(args.system, [])
+    trials = record.setdefault("hpctrain", [])
     pairs = list(product(TRAININGS, [args.fault] if args.fault else FAULTS))
     random.Random(args.seed).shuffle(pairs)
-    own = args.system == "hpctrain"
 
-    def new_trial(slurm: Slurm, place: Path, training: str, chance: random.Random) -> Trial:
+    def new_trial(slurm: Slurm, place: Path, training: str, chance: random.Random) -> HpctrainTrial:
         place.mkdir()
-        if own:
-            return HpctrainTrial(slurm, Site(place, slurm), chance, training=training)
-        return PeerTrial(slurm, Site(place, slurm), chance, system=args.system)
+        return HpctrainTrial(slurm, Site(place, slurm), chance, training=training)
 
     with tempfile.TemporaryDirectory(prefix="faults.") as name:
         folder = Path(name)
@@ -144,12 +125,10 @@ def main() -> None:
                 finally:
                     free.put((slurm, disk))
 
-            trainings = list(TRAININGS) if own else [args.system]
-            expected = dict(zip(trainings, pool.map(alone, trainings), strict=True))
+            expected = dict(zip(TRAININGS, pool.map(alone, TRAININGS), strict=True))
 
             def trial(number: int) -> dict[str, Any] | None:
                 training, fault = pairs[number % len(pairs)]
-                training = training if own else args.system
                 slurm, disk = free.get()
                 try:
                     tidy(slurm)
@@ -175,8 +154,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    if "HPCTRAIN_OWN_MOUNTS" not in os.environ:  # whatever is mounted here ends with this process
-        os.environ["HPCTRAIN_OWN_MOUNTS"] = "1"
-        words = ["unshare", "--mount", sys.executable, "-m", "benchmarks.random_faults"]
-        os.execvp("unshare", [*words, *sys.argv[1:]])
+    enter_own_mounts("benchmarks.random_faults")
     main()

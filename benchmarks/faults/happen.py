@@ -14,11 +14,13 @@ AWAY_S = 60.0
 
 
 def kill_node(trial: Trial) -> None:
-    """A node loses its power; it starts again when SLURM has put the job back into the queue."""
+    """A node loses its power; it boots when the job is requeued or done, or after four minutes."""
     name = trial.a_node()
     trial.cluster.kill_node(name)
     until = time.monotonic() + 4 * AWAY_S
-    while trial.state().get("Restarts") == "0" and time.monotonic() < until:
+    while trial.state().get("Restarts") == "0" and not trial.complete():
+        if time.monotonic() > until:
+            break
         time.sleep(0.5)
     trial.cluster.start_node(name)
     trial.slurm.start_slurmd(name)
@@ -26,19 +28,20 @@ def kill_node(trial: Trial) -> None:
 
 def kill_ranks(trial: Trial) -> None:
     """Without a word, as the kernel does when memory is short."""
-    trial.cluster.on(trial.a_node(), ["pkill", "-KILL", "-f", trial.command])
+    trial.kill_ranks()
 
 
 def stop_controller(trial: Trial) -> None:
     """slurmctld is gone for a minute."""
-    trial.cluster.on(HEAD, ["pkill", "-KILL", "-x", "slurmctld"])
+    pid = trial.cluster.plan.slurm_conf.with_name("slurmctld.pid").read_text().strip()
+    trial.cluster.on(HEAD, ["kill", "-KILL", pid])
     time.sleep(AWAY_S)
     trial.slurm.start_controller()
 
 
 def preempt(trial: Trial) -> None:
     """Somebody with more rights needs all nodes."""
-    words = ["-N4", "--exclusive", "--partition=urgent", "--wrap=sleep 5"]
+    words = [f"-N{trial.cluster.plan.nodes}", "--exclusive", "--partition=urgent", "--wrap=sleep 5"]
     trial.slurm.sbatch(*words, cwd=trial.site.folder)
 
 

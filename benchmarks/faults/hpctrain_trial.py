@@ -7,10 +7,12 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.faults.trial import STEPS, Trial
+from benchmarks.faults.trial import Trial
 from tests.cluster.site import status
 
 ROOT = Path(__file__).resolve().parents[2]
+STEPS = 100
+"""Of a configured run; the custom training loop makes 52, each twice as long."""
 SCRIPT = "a script of one's own"
 TRAININGS = {
     "dense": (),
@@ -26,15 +28,16 @@ class HpctrainTrial(Trial):
 
     training: str = "dense"
 
-    @property
-    def command(self) -> str:
-        return "train.py" if self.training == SCRIPT else "hpctrain train"
+    def kill_ranks(self) -> None:
+        command = "train.py" if self.training == SCRIPT else "hpctrain train"
+        self.cluster.on(self.a_node(), ["pkill", "-KILL", "-f", command])
 
     @property
     def run(self) -> Path:
         return self.site.folder / "runs" / "job"
 
     def submit(self, step_s: float, time_limit: str) -> None:
+        """On all four nodes, with steps that take at least `step_s`."""
         options = ["--nodes=4", "--ranks-per-node=1", f"--time={time_limit}", "--name=job"]
         if self.training == SCRIPT:
             source = (ROOT / "docs/examples/own/image.py").read_text()
@@ -63,12 +66,14 @@ class HpctrainTrial(Trial):
         return False
 
     def weights(self) -> bytes:
+        """The trained model, which must be the same whatever happened."""
         if self.training != SCRIPT:
             return (self.run / "model.safetensors").read_bytes()
         last = max((self.run / "checkpoints").glob("step-*"))
         return (last / "replicated.safetensors").read_bytes()
 
     def starts(self) -> list[int]:
+        """The step from which each attempt resumed."""
         attempts = re.split(r"^job \d+: attempt \d+, ", self.said(), flags=re.MULTILINE)[1:]
         found = [re.search(r"(?:continues|attempt \d+) after step (\d+)", one) for one in attempts]
         return [int(one[1]) if one else 0 for one in found]

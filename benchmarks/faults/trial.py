@@ -19,8 +19,6 @@ a node (SlurmdTimeout, 300 s), so that what it then does by itself counts as suc
 OVER_S = 20.0
 """An ended job may still be requeued by SLURM for so long."""
 MOST_ACTS = 3
-STEPS = 100
-"""Of a run; a script of one's own under hpctrain takes 52, each twice as long."""
 
 
 @dataclass
@@ -38,14 +36,9 @@ class Trial(abc.ABC):
     def cluster(self) -> Cluster:
         return self.slurm.cluster
 
-    @property
     @abc.abstractmethod
-    def command(self) -> str:
-        """Part of the command line of its ranks."""
-
-    @abc.abstractmethod
-    def submit(self, step_s: float, time_limit: str) -> None:
-        """On all four nodes, with steps that take at least so long."""
+    def kill_ranks(self) -> None:
+        """Send SIGKILL to the ranks of one node."""
 
     @abc.abstractmethod
     def submit_again(self) -> str:
@@ -58,14 +51,6 @@ class Trial(abc.ABC):
     @abc.abstractmethod
     def complete(self) -> bool:
         """Whether all steps are done."""
-
-    @abc.abstractmethod
-    def weights(self) -> bytes:
-        """The trained model, or its hash: has to be the same, whatever happened."""
-
-    @abc.abstractmethod
-    def starts(self) -> list[int]:
-        """The steps after which the run was gone on with, in order."""
 
     @abc.abstractmethod
     def said(self) -> str:

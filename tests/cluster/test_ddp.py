@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 import torch
 
+from benchmarks import ddp_faults
+from benchmarks.faults.script_trial import ReadmeTrial
+from hpctrain.errors import EXIT_INTERNAL
 from tests.cluster.site import Site, reach, status
 from tests.cluster.slurm import Slurm
 from tests.cluster.test_slurm import at_once, requeued
@@ -100,3 +105,23 @@ def test_at_its_time_limit_and_without_a_node_it_goes_on_with_the_same_bits(
         ranks=2, per_node=1, cwd=site.folder, extra=site.environment,
     )  # fmt: skip
     assert torch.load(site.folder / "ended.pt") == torch.load(site.folder / "alone.pt")
+
+
+@pytest.mark.timeout(600)
+def test_the_readme_script_resumes_after_a_killed_rank(site: Site, slurm: Slurm) -> None:
+    """The surviving rank gets an error from Gloo, which must not end the job for good."""
+
+    def new_trial(name: str) -> ReadmeTrial:
+        folder = site.folder / name
+        folder.mkdir()
+        return ReadmeTrial(slurm, Site(folder, slurm), random.Random(0), ranks=2, observed=folder)
+
+    undisturbed, killed = new_trial("undisturbed"), new_trial("killed")
+    ddp_faults.run(undisturbed, ddp_faults.UNDISTURBED)
+    result = ddp_faults.run(killed, ddp_faults.FAULTS["rank 1 killed"])
+    assert (result["state"], result["resubmissions"]) == ("COMPLETED", 0), killed.said()
+    first, second = result["exit_codes"]
+    assert first not in (0, EXIT_INTERNAL)
+    assert second == 0
+    assert result["steps_repeated"] < 70, "it started over instead of resuming"
+    assert killed.weights() == undisturbed.weights()

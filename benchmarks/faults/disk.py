@@ -1,0 +1,32 @@
+"""A small file system that a trial can fill."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+DISK_BYTES = 64 << 20
+
+
+def enter_own_mounts(module: str) -> None:
+    """Restart this program in a mount namespace of its own, so that its mounts end with it."""
+    if "HPCTRAIN_OWN_MOUNTS" not in os.environ:
+        os.environ["HPCTRAIN_OWN_MOUNTS"] = "1"
+        os.execvp("unshare", ["unshare", "--mount", sys.executable, "-m", module, *sys.argv[1:]])
+
+
+@contextlib.contextmanager
+def small_disk() -> Iterator[Path]:
+    """An empty folder with room for `DISK_BYTES`."""
+    with tempfile.TemporaryDirectory(prefix="disk.") as name:
+        mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", name]
+        subprocess.run(mount, check=True)
+        try:
+            yield Path(name)
+        finally:
+            subprocess.run(["umount", "--lazy", name], check=True)
