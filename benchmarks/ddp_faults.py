@@ -231,8 +231,8 @@ def _outcome(result: Result, *, codes: bool) -> str:
     if not result["complete"]:
         return "**not completed**"
     difference = f"{result['difference']:.0e}".replace("e-0", "e-") if result["difference"] else "0"
-    first = ", ".join(map(str, result["exit_codes"])) if codes else f"{result['longest_pause_s']} s"
-    manual = "**resubmitted by hand**; " if result["resubmissions"] else ""
+    first = ", ".join(map(str, result["exit_codes"])) if codes else str(result["starts"])
+    manual = "**needed a resubmission**; " if result["resubmissions"] else ""
     return f"{manual}{first} / {result['steps_repeated']} / {difference}"
 
 
