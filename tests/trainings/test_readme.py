@@ -1,9 +1,13 @@
-"""README.md: four lines in a script with DDP, and how to leave again."""
+"""README.md: its DDP script, its commands in their order, and how to remove hpctrain again."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
+import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import torch
@@ -45,8 +49,35 @@ def test_its_script_trains_and_leaves_a_model_for_plain_pytorch(run_ranks, tmp_p
     export_model(latest(out / "checkpoints").path, out / "model.safetensors")
     net = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
     net.load_state_dict(load_file(out / "model.safetensors"))
-    from sklearn.datasets import load_digits
+    points = torch.randn(1280, 64, generator=torch.Generator().manual_seed(0))
+    assert (net(points).argmax(1) == points[:, :10].argmax(1)).float().mean() > 0.97
 
-    digits = load_digits()
-    found = net(torch.tensor(digits.data / 16).float()).argmax(1)
-    assert (found == torch.tensor(digits.target)).float().mean() > 0.97
+
+def test_its_script_imports_only_what_every_installation_has():
+    imported = re.findall(r"^(?:from|import) (\w+)", SCRIPT.read_text(), re.M)
+    assert set(imported) == {"torch", "hpctrain"}
+
+
+def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch):
+    """Those of make are the first stages of .ci/run; jobs are written but not submitted."""
+    blocks = re.findall(r"^```sh\n(.*?)^```", (ROOT / "README.md").read_text(), re.S | re.M)
+    commands = [shlex.split(line, comments=True) for line in "".join(blocks).splitlines()]
+    assert commands[:3] == [["make", "demo"], ["make", "test"], [".", ".venv/bin/activate"]]
+    (tmp_path / "docs").symlink_to(ROOT / "docs")
+    monkeypatch.chdir(tmp_path)
+    for words in commands[3:]:
+        if words[:2] == ["mpirun", "-n"]:
+            ended = run_ranks(int(words[2]), "-m", *words[3:], cwd=tmp_path)
+        else:
+            words, target = (words[:-2], words[-1]) if ">" in words else (words, None)
+            if words[1] == "submit":
+                words.insert(2, "--dry-run")
+            ended = subprocess.run(
+                [sys.executable, "-m", *words],
+                env=os.environ | {"PATH": str(Path(sys.executable).parent)},  # without sbatch
+                capture_output=True,
+                text=True,
+            )
+            if target:
+                Path(target).write_text(ended.stdout)
+        assert ended.returncode == 0, (words, ended.stderr)

@@ -1,0 +1,33 @@
+"""The README's slow-network table follows from the record, with one optimizer in all columns."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import sys
+
+from benchmarks.peers.tasks import SYSTEMS
+from tests.cluster.cluster import ROOT
+
+COLUMNS = (
+    "hpctrain dense int4, buckets of 1 MiB",
+    "DDP float16, buckets of 1 MiB",
+    "DDP PowerSGD-4, dense for 200 steps",
+)
+
+
+def test_the_times_are_those_that_the_documented_command_prints():
+    assert not any("optimiser" in SYSTEMS[name].tables for name in COLUMNS)
+    page = (ROOT / "docs/benchmarks.md").read_text()
+    (command,) = re.findall(r"^python (-m benchmarks.time_to_target compare .*)", page, re.M)
+    printed = subprocess.check_output([sys.executable, *shlex.split(command)], cwd=ROOT, text=True)
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in printed.splitlines()]
+    times = {row[0]: [cell.split(" s")[0] for cell in row[6::2]] for row in rows if row}
+    readme = (ROOT / "README.md").read_text()
+    for link, rate in enumerate((27, 270, 670)):
+        cells = [times[name][link] for name in COLUMNS]
+        ours, *baselines = (float(cell.replace(",", "")) for cell in cells)
+        row = f"| {rate} Mbit/s | {' s | '.join(cells)} s | {min(baselines) / ours:.1f} times"
+        assert row in readme
+        assert all(f"| {cell} s (" in page for cell in cells)
