@@ -16,7 +16,7 @@ from importlib.util import spec_from_loader
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.2.0"
+__version__ = "0.3.0.dev0"
 __all__ = [
     "__version__",
     "attach",
@@ -90,10 +90,14 @@ class _Moved(MetaPathFinder, Loader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         parent, _, child = spec.name.rpartition(".")
-        return importlib.import_module(_MOVED.get(spec.name) or f"{_MOVED[parent]}.{child}")
+        module = importlib.import_module(_MOVED.get(spec.name) or f"{_MOVED[parent]}.{child}")
+        spec.loader_state = module.__spec__
+        return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """The module has run already."""
+        """Restore the module's own spec, which importlib has replaced with that of the old path."""
+        assert module.__spec__ is not None
+        module.__spec__ = module.__spec__.loader_state
 
 
 # Before the finder of files, which would load a moved package's modules a second time.
