@@ -53,7 +53,8 @@ def part_of(tensor: Any) -> Placed:
             "fully_shard, cannot be saved by hpctrain; save it with torch.distributed.checkpoint"
         )
     ((mesh_dim, dim),) = cuts
-    ranks, mine = tensor.device_mesh.size(mesh_dim), tensor.device_mesh.get_local_rank(mesh_dim)
+    # Unlike get_local_rank, get_coordinate works after destroy_process_group, for the last save.
+    ranks, mine = tensor.device_mesh.size(mesh_dim), tensor.device_mesh.get_coordinate()[mesh_dim]
     length, inner = tensor.shape[dim], tensor.shape[dim + 1 :].numel()
     each = -(-length // ranks)  # as torch.chunk cuts
     first = min(mine * each, length)

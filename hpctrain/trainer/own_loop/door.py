@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary, WeakMethod
 
 from torch import nn
 
-from hpctrain.errors import EXIT_COMPLETE, UsageError, say
+from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, say
 from hpctrain.trainer.own_loop import exit_code
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.model import Model
@@ -235,6 +235,11 @@ class Door:
         try:
             self._complete()
         except Exception as error:  # Python would print it, and exit with 0
+            if self.rank == 0 and not isinstance(error, HpctrainError):
+                say(
+                    "the checkpoint at the end of the script failed. If saving needs something "
+                    "that the script has ended, such as its process group, call join() before that"
+                )
             assert self._script.guard is not None
             self._script.guard.abort_for(error)
 

@@ -237,7 +237,7 @@ class MetricLogger:
             return
         window.is_written = True
         rows, last = window.rows, max(window.rows)
-        table = message[2:].reshape(self._every + 1, -1, 2).tolist()
+        table: Any = message[2:].reshape(self._every + 1, -1, 2).tolist()
         known: list[Sums] = [dict(zip(self._names, pairs, strict=True)) for pairs in table]
         reduced: dict[int, Sums] = {index: {} for index in rows}
         for index, sums in [*enumerate(known), *new]:
