@@ -160,13 +160,16 @@ class Watchdog:
         """
         if self._thread is not None:
             silent = self._stop.is_set()
-            self.silence()
+            self._end_thread()
             self._thread = None
             if not silent:
                 self._say_goodbye()
 
     def silence(self) -> None:
         """End the thread without waiting for other ranks, as after an exception. Local."""
+        self._end_thread()
+
+    def _end_thread(self) -> None:
         self._stop.set()
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(_JOIN_S)
