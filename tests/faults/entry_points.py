@@ -115,7 +115,8 @@ def custom_loop(entry_point, net):
         from hpctrain.sync import Average
 
         if entry_point == "attach":
-            handle = hpctrain.attach(net, optimizer, **LIMIT)
+            warn_s = 2.0 if FAULT == "late" else 60.0
+            handle = hpctrain.attach(net, optimizer, warn_s=warn_s, **LIMIT)
         else:
             handle = hpctrain.reconcile(net, optimizer, Average(every=2), **LIMIT)
         handle.track(loader=loader, scaler=scaler, **OPTIONS)
