@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import warnings
+from collections.abc import Collection
 from typing import Any
 
 from torch import Tensor
@@ -32,10 +33,16 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         keep: int = 2,
         walltime: str | float | None = None,
         abort_s: str | float | None = None,
+        ignore_warnings: Collection[str] | bool = False,
         comm: Communicator | None = None,
     ) -> None:
-        self._options = {"out": out, "every": every, "keep": keep, "walltime": walltime}
-        self._options["abort_s"] = abort_s
+        self._options: dict[str, Any] = {
+            "out": out,
+            "every": every,
+            "keep": keep,
+            "walltime": walltime,
+        }
+        self._options |= {"abort_s": abort_s, "ignore_warnings": ignore_warnings}
         self._comm = comm
         self._run: Followed | None = None
         self._logged: dict[str, Tensor] = {}

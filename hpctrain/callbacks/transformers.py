@@ -7,6 +7,7 @@ is given that file alone, and all else comes back when it is about to begin.
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -36,6 +37,7 @@ def track(
     keep: int = 2,
     walltime: str | float | None = None,
     abort_s: str | float | None = None,
+    ignore_warnings: Collection[str] | bool = False,
     comm: Communicator | None = None,
 ) -> str | None:
     """Collective. Let a Trainer save, stop in time, go on where it was, and keep a record.
@@ -52,7 +54,7 @@ def track(
     _require_known(trainer)
     claim = Claim(ranks_for(comm), out)
     options = {"out": claim, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
-    callback = _Callback(trainer, comm, options)
+    callback = _Callback(trainer, comm, options | {"ignore_warnings": ignore_warnings})
     trainer.add_callback(callback)
     trainer.get_resumed_dataloader = lambda loader, batches: loader  # which goes on by itself
     if claim.run.checkpoint is None:

@@ -35,6 +35,7 @@ from hpctrain.runs.found import nearby
 from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.recording.lines import MEASURED, Line, parse
 from hpctrain.runs.recording.metrics import checked, shown
+from hpctrain.runs.resume_warnings import read_warnings
 from hpctrain.runs.status import Status, is_running, misfits, read_status
 from hpctrain.units import size_text, time_text
 
@@ -77,6 +78,7 @@ def status(path: Path) -> str:
             rows.append(("log", said))
     if found.job_id:
         rows.append(("job", found.job_id))
+    rows += [("warning", text) for _, text in read_warnings(path)]
     width = max(len(name) for name, _ in rows)
     return "\n".join(f"{name:<{width}}  {_folded(text, width + 2)}" for name, text in rows)
 

@@ -7,7 +7,7 @@ import logging
 import os
 import random
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -112,6 +112,7 @@ class Door:
         keep: int = 2,
         walltime: str | float | None = None,
         abort_s: str | float | None = None,
+        ignore_warnings: Collection[str] | bool = False,
         **objects: Any,
     ) -> None:
         """Collective. From now on the script saves, stops in time, and goes on where it was.
@@ -143,6 +144,7 @@ class Door:
             every=every,
             keep=keep,
             walltime=walltime,
+            ignore_warnings=ignore_warnings,
         )
         self._script.tracking = tracking
         if guard := self._script.guard:

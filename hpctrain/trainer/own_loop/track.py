@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
@@ -33,6 +33,7 @@ def track(
     keep: int = 2,
     walltime: str | float | None = None,
     abort_s: str | float | None = None,
+    ignore_warnings: Collection[str] | bool = False,
     comm: Communicator | None = None,
     **objects: Any,
 ) -> Door:
@@ -56,6 +57,8 @@ def track(
         abort_s: End the attempt with exit code 71 after so long without a step, such as "30m". By
             default a live rank may be late for any time, unless the script has given its process
             group a timeout.
+        ignore_warnings: Categories of warnings about a resume to switch off, such as
+            ["scheduler"] where the script restores its scheduler itself; True for all of them.
         **objects: By any name: the loader, schedulers, a GradScaler, averaged models, anything with
             `state_dict()` and `load_state_dict()`.
         comm: The ranks; default: all that the launcher started.
@@ -67,7 +70,15 @@ def track(
     given = together(optimizer)
     gathers = getattr(each(given)[0], "gradient_state", None)  # Accelerate's says if it accumulates
     door = tracked(model, given, comm, lambda: not getattr(gathers, "sync_gradients", True))
-    door.track(out=out, every=every, keep=keep, walltime=walltime, abort_s=abort_s, **objects)
+    door.track(
+        out=out,
+        every=every,
+        keep=keep,
+        walltime=walltime,
+        abort_s=abort_s,
+        ignore_warnings=ignore_warnings,
+        **objects,
+    )
     return door
 
 

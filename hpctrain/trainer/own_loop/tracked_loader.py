@@ -24,6 +24,8 @@ class TrackedLoader(ABC):
         """Taken over all passes, and samples over all ranks."""
         self.between: Callable[[], None] | None = None
         """Called before each batch, when everything of the one before is done."""
+        self.warn: Callable[[str, str], None] = lambda category, text: None
+        """Reports what differs after a resume; `track` sets it to `ResumeWarnings.warn`."""
         self.skip = 0
         """So many passes were done before this start: they are empty now."""
         self.is_finished = False

@@ -34,6 +34,7 @@ from hpctrain.models.spread import is_spread, reshard, slot_of
 from hpctrain.runs import environment
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.progress import Progress
+from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.runs.status import read_status
 from hpctrain.runs.table import CheckpointConfig, RecordConfig
 from hpctrain.state import State
@@ -81,7 +82,7 @@ class Tracking:
         meet: Called before each batch or step: all ranks come there, or none goes on.
         watchdog: The script's watchdog.
         out: As `track` takes it, or claimed.
-        every, keep, walltime: As `track` takes them.
+        every, keep, walltime, ignore_warnings: As `track` takes them.
     """
 
     progress, done = 0.0, False
@@ -99,7 +100,9 @@ class Tracking:
         every: str | float,
         keep: int,
         walltime: str | float | None,
+        ignore_warnings: Collection[str] | bool,
     ) -> None:
+        self.warnings = ResumeWarnings(ignore_warnings, comm.rank)
         if keep < 1:
             raise UsageError(f"sync.track(keep={keep}): at least 1 checkpoint stays")
         config = CheckpointConfig(
@@ -402,6 +405,9 @@ class Tracking:
             comm.broadcast_json(status is not None and status.state == "complete")
         )
         self._keeper = keeper = Keeper(comm, claimed_run, config, walltime_s, held, self._watchdog)
+        self.warnings.open(claimed_run.folder.path)
+        for loader in self.loaders.values():
+            loader.warn = self.warnings.warn
         own = self._parts()  # also refuses at once what could not be saved later
         checked = [f"model.{number}" for number in range(len(self._models))]
         checked += [name for name, kept in self._kept.items() if kept.is_optimizer]

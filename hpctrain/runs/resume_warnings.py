@@ -1,0 +1,85 @@
+"""Warnings about what a resumed script would lose, and their file in the run folder. No torch."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Collection
+from pathlib import Path
+
+from hpctrain.errors import UsageError, say
+from hpctrain.runs.checkpoint.durable import reason, write_durably
+
+log = logging.getLogger(__name__)
+
+FILE = "warnings.json"
+FORMAT = 1
+CATEGORIES = ("scheduler", "scaler", "average", "hook", "optimizer", "data", "changed", "gradients")
+"""The names that `track(ignore_warnings=...)` takes; docs/resume.md describes each."""
+
+
+class ResumeWarnings:
+    """Prints each warning once per run and keeps it for `hpctrain status`. Every method is local.
+
+    Args:
+        ignored: The categories that the user has switched off, or True for all of them.
+        rank: This process's rank. Only rank 0 reports.
+
+    Raises:
+        UsageError: A category is unknown.
+    """
+
+    def __init__(self, ignored: Collection[str] | bool, rank: int) -> None:
+        if isinstance(ignored, bool):
+            ignored = CATEGORIES if ignored else ()
+        self._ignored = {ignored} if isinstance(ignored, str) else set(ignored)
+        if unknown := self._ignored - set(CATEGORIES):
+            raise UsageError(
+                f"track(ignore_warnings=...): {', '.join(sorted(map(repr, unknown)))} is unknown. "
+                f"Give True, or a list with some of {', '.join(CATEGORIES)}"
+            )
+        self._rank = rank
+        self._folder: Path | None = None
+        self._reported: list[tuple[str, str]] = []
+
+    def open(self, folder: Path) -> None:
+        """Take over the warnings of earlier attempts from the claimed run folder."""
+        if self._rank == 0:
+            earlier = read_warnings(folder)
+            self._folder = folder
+            self._reported = [one for one in earlier if one[0] not in self._ignored]
+            if self._reported != earlier:
+                self._write()
+
+    def warn(self, category: str, text: str) -> None:
+        """Report a warning, unless it is ignored or was reported before. Call `open` first.
+
+        Args:
+            category: One of `CATEGORIES`.
+            text: What differs after a resume and what to do about it, without a final period.
+        """
+        assert category in CATEGORIES, category
+        if self._rank or category in self._ignored or (category, text) in self._reported:
+            return
+        self._reported.append((category, text))
+        say(f'warning: {text}. (To silence this: ignore_warnings=["{category}"])')
+        log.info("warning: %s", text)
+        self._write()
+
+    def _write(self) -> None:
+        assert self._folder is not None
+        entries = [{"category": category, "text": text} for category, text in self._reported]
+        content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
+        try:
+            write_durably(self._folder / FILE, content.encode())
+        except OSError as error:  # the warning has been printed, and training can go on
+            log.warning("%s was not written: %s", FILE, reason(error))
+
+
+def read_warnings(folder: Path) -> list[tuple[str, str]]:
+    """Return a run's warnings as (category, text); none if the file cannot be read. Local."""
+    try:
+        entries = json.loads((folder / FILE).read_bytes())["warnings"]
+        return [(str(entry["category"]), str(entry["text"])) for entry in entries]
+    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        return []
