@@ -22,7 +22,6 @@ from hpctrain.data.loader import Batch
 from hpctrain.data.nested import Part
 from hpctrain.data.order import held_out_parts
 from hpctrain.errors import ConfigError, DataError, NonFinite
-from hpctrain.models.flat import plain_state
 from hpctrain.models.layers import uncompiled
 from hpctrain.models.loss import (
     counts,
@@ -31,6 +30,7 @@ from hpctrain.models.loss import (
     held_out_loss,
     per_sample_loss,
 )
+from hpctrain.models.module_state import plain_state
 from hpctrain.table import load_function
 from hpctrain.trainer import memory
 from hpctrain.trainer.agreement import News

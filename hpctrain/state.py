@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, ClassVar, Literal, Protocol
 
 if TYPE_CHECKING:
     import torch
@@ -34,6 +34,14 @@ Counter = int | float | str | bool | None
 
 CHANNELS_LAST = "channels_last."
 """In front of a weight's name, a counter of its model: so it lies in all flat vectors."""
+EXTRA = "extra"
+"""The counter, and the prefix of the tensors, for what a module's `state_dict()` holds beside its
+parameters and buffers, and for an optimizer's parameters that belong to no saved module."""
+OWN, OWN_LAYOUT = "own", "own.layout"
+"""The prefix of a rank's tensors that differ from rank 0's, and its counters and names as JSON."""
+PER_RANK = "per_rank"
+"""The counter of a part that differs between ranks. If the part fits no other world size, it names
+the first tensor that differs; otherwise it is empty."""
 
 
 def shard_bounds(n: int, rank: int, size: int) -> tuple[int, int]:
@@ -98,6 +106,8 @@ class Placed:
     """With placement "pieces"."""
     owner: int | None = None
     """With placement "replica": the rank that writes it."""
+    is_read_anew: ClassVar[bool] = False
+    """Whether each use of `tensor` gives new memory, which the caller may keep."""
 
     def __post_init__(self) -> None:
         if (self.placement == "pieces") != (self.pieces is not None):
@@ -108,6 +118,11 @@ class Placed:
             raise ValueError("a per_rank tensor needs resize = sum, mean or reset; got keep")
         if self.placement == "replica" and self.resize not in ("mean", "reset"):
             raise ValueError(f"a replica's tensor needs resize = mean or reset; got {self.resize}")
+
+    @property
+    def shape(self) -> torch.Size:
+        """The tensor's shape; for a stored tensor it is known without reading it."""
+        return self.tensor.shape
 
 
 @dataclass
@@ -158,5 +173,5 @@ class Stateful(Protocol):
 
 
 def plain_name(name: str) -> str:
-    """A tensor's name in the module before torch.compile wrapped it, or a part of it. Local."""
-    return name.replace("_orig_mod.", "")
+    """Remove what torch.compile and activation checkpointing add to a tensor's name. Local."""
+    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")

@@ -15,10 +15,10 @@ from typing import Any
 
 from hpctrain.callbacks.followed import Followed, library
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.models.packing import unpack
 from hpctrain.runs.checkpoint import restore
 from hpctrain.trainer.own_loop.claim import Claim
 from hpctrain.trainer.own_loop.door import ranks_for
-from hpctrain.trainer.own_loop.nested import unpack
 from hpctrain.transport.communicator import Communicator
 
 _transformers: Any = library("transformers", "transformers")

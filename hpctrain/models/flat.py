@@ -20,8 +20,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 import torch
@@ -32,18 +31,13 @@ from hpctrain.errors import ConfigError
 from hpctrain.models import norms
 from hpctrain.models.alike import require_alike
 from hpctrain.models.layout import is_channels_last, shaped
-from hpctrain.models.spread import is_spread, local_part, part_of, reshard
-from hpctrain.state import CHANNELS_LAST, Counter, Placed, State, plain_name
+from hpctrain.models.module_state import load_module_state, module_state, persistent_buffers
+from hpctrain.state import CHANNELS_LAST, Counter, State, plain_name
 from hpctrain.transport import gpus
 from hpctrain.transport.communicator import Communicator
 
 _ALIGNED = 16
 """Bytes, as Inductor has it."""
-
-
-def plain_state(module: nn.Module) -> dict[str, Any]:
-    """The module's state under such names; aliases live memory. Local."""
-    return {plain_name(name): value for name, value in module.state_dict(keep_vars=True).items()}
 
 
 class FlatModel:
@@ -310,63 +304,6 @@ class FlatModel:
         load_module_state(self.module, state)
 
 
-def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """A module's persistent buffers (batch normalisation's statistics, ...) by name. Local."""
-    persistent = plain_state(module)
-    named = [(plain_name(name), buffer) for name, buffer in module.named_buffers()]
-    return {name: buffer for name, buffer in named if name in persistent}
-
-
-def module_state(module: nn.Module) -> State:
-    """A module's parameters and buffers, aliasing live memory. Local.
-
-    "param.<name>", frozen ones too: replicated. "buffer.<name>": floating buffers and single
-    integers are each rank's own (statistics of the samples it saw, and of how many passes they are)
-    and become their mean over the ranks when these change in number; tables of integers are equal
-    on all ranks. The counter "tied.<name>" is the first name of a tensor that has several. Complex
-    numbers of double precision are pairs, because safetensors knows no such type. Of a parameter
-    that lies over ranks this is the rank's part, and "shape.<name>" is that of the whole.
-    """
-    reshard(module)
-    tensors = {
-        f"param.{plain_name(name)}": part_of(p) if is_spread(p) else Placed(_storable(p.detach()))
-        for name, p in module.named_parameters()
-    }
-    for name, buffer in persistent_buffers(module).items():
-        buffer = _storable(buffer)
-        own = buffer.is_floating_point() or (buffer.dim() == 0 and buffer.dtype != torch.bool)
-        tensors[f"buffer.{name}"] = Placed(buffer, "per_rank", "mean") if own else Placed(buffer)
-    counters: dict[str, Counter] = dict(_ties(module))
-    for name, parameter in module.named_parameters():
-        if is_spread(parameter):
-            counters[f"shape.{plain_name(name)}"] = " ".join(map(str, parameter.shape))
-    return State(tensors, counters)
-
-
-def load_module_state(module: nn.Module, state: State) -> None:
-    """Copy a state's values into a module's live parameters and buffers. Local.
-
-    Raises:
-        ConfigError: names or shapes are not this model's.
-    """
-    own = module_state(module).tensors
-    _require_same(own, state.tensors)
-    for name, parameter in module.named_parameters():
-        if is_spread(parameter):
-            key, local = f"param.{plain_name(name)}", local_part(parameter)
-            local.copy_(state.tensors[key].tensor.view_as(local))
-            del own[key]
-    for name, placed in own.items():
-        placed.tensor.copy_(state.tensors[name].tensor)
-
-
-def _ties(module: nn.Module) -> Iterator[tuple[str, str]]:
-    first: dict[Tensor, str] = {}
-    for name, tensor in plain_state(module).items():
-        if isinstance(tensor, Tensor) and first.setdefault(tensor, name) != name:
-            yield f"tied.{name}", first[tensor]
-
-
 def all_finite(values: Tensor) -> bool:
     """Whether there is neither inf nor NaN. Local; one pass without a copy."""
     if math.isfinite(values.sum().item()):
@@ -390,10 +327,6 @@ def _in_own_storage(part_N: Tensor) -> Tensor:
     return dlpack.from_dlpack(before)[1:]
 
 
-def _storable(tensor: Tensor) -> Tensor:
-    return torch.view_as_real(tensor) if tensor.dtype == torch.complex128 else tensor
-
-
 def _require_uniform(named: list[tuple[str, nn.Parameter]]) -> None:
     """One device, one dtype, float32 or float64."""
     if not named:
@@ -411,21 +344,4 @@ def _require_uniform(named: list[tuple[str, nn.Parameter]]) -> None:
             raise ConfigError(
                 f'parameters differ: "{first_name}" is {first.dtype} on {first.device}, "{name}" '
                 f"is {p.dtype} on {p.device}. Move the whole module to one dtype and device first."
-            )
-
-
-def _require_same(own: dict[str, Placed], given: dict[str, Placed]) -> None:
-    """The same names with the same shapes."""
-    if own.keys() != given.keys():
-        missing, surplus = sorted(own.keys() - given.keys()), sorted(given.keys() - own.keys())
-        raise ConfigError(
-            f"the stored state is not this model's: missing {missing[:3]}, surplus {surplus[:3]}. "
-            "Resume with the [model] table the run was started with."
-        )
-    for name, placed in own.items():
-        if placed.tensor.shape != given[name].tensor.shape:
-            raise ConfigError(
-                f"{name} has shape {tuple(given[name].tensor.shape)} in the stored state and "
-                f"{tuple(placed.tensor.shape)} in the model. Resume with the [model] and [data] "
-                "tables the run was started with."
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from torch import Tensor, nn
@@ -20,7 +21,16 @@ def reshard(module: nn.Module) -> None:
 
     They stay gathered after a forward pass without backward, and the next pass would reuse them.
     """
-    module.state_dict(keep_vars=True)  # its hooks do that, also in a submodule of the FSDP2 root
+    if not uses_fsdp1(module):
+        module.state_dict()  # its hooks do that, also in a submodule of the FSDP2 root
+
+
+def uses_fsdp1(module: nn.Module) -> bool:
+    """Return whether any part of the module is a `FullyShardedDataParallel`. Local."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    return fsdp is not None and any(
+        isinstance(part, fsdp.FullyShardedDataParallel) for part in module.modules()
+    )
 
 
 def local_part(tensor: Any) -> Tensor:
@@ -32,7 +42,12 @@ def local_part(tensor: Any) -> Tensor:
 def slot_of(tensor: Any) -> list[int]:
     """Local. Which part of a spread tensor this rank holds."""
     mesh = tensor.device_mesh
-    return [mesh.get_local_rank(at) for at, p in enumerate(tensor.placements) if p.is_shard()]
+    return [mesh.get_local_rank(at) for at, p in enumerate(tensor.placements) if _is_cut(p)]
+
+
+def _is_cut(placement: Any) -> bool:
+    """Torch's `_StridedShard`, of tensor parallelism below FSDP2, is no `Shard`."""
+    return not (placement.is_replicate() or placement.is_partial())
 
 
 def part_of(tensor: Any) -> Placed:
@@ -44,7 +59,7 @@ def part_of(tensor: Any) -> Placed:
         UsageError: it is cut along several of its dimensions.
     """
     local = local_part(tensor)
-    cuts = [(at, p.dim) for at, p in enumerate(tensor.placements) if p.is_shard()]
+    cuts = [(at, p.dim) for at, p in enumerate(tensor.placements) if _is_cut(p)]
     if not cuts:
         return Placed(local)
     if len(cuts) > 1:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.models.flat import plain_state
+from hpctrain.models.module_state import plain_state
 from hpctrain.state import plain_name
 
 _SHOWN = 3

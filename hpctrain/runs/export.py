@@ -7,7 +7,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpctrain.errors import DataError, say
 from hpctrain.runs.checkpoint.durable import error_number, sync_folder
+from hpctrain.state import EXTRA, PER_RANK
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -29,13 +31,31 @@ def export_model(checkpoint: Path, out: Path) -> None:
         out: The file; it is there as a whole or not at all.
 
     Raises:
-        DataError: the checkpoint holds no model.
+        DataError: the checkpoint holds no model, or the shards of FSDP1.
         OSError: the file cannot be written.
     """
+    import torch
+
+    from hpctrain.models.module_state import FSDP1, stored_extra
     from hpctrain.runs.checkpoint import restore
 
     state = restore.load_model(checkpoint)
-    tensors = {name.partition(".")[2]: p.tensor for name, p in state.tensors.items()}
+    if state.counters.get(FSDP1):
+        raise DataError(
+            f"{checkpoint}: holds the flat shards of FSDP1, which only the script can join. Let "
+            "it save model.state_dict() after its loop, or shard the model with fully_shard"
+        )
+    if name := state.counters.get(PER_RANK):
+        say(f"warning: the ranks have parameters of their own, such as {name}; these are rank 0's")
+    tensors = {
+        name.partition(".")[2]: placed.tensor
+        for name, placed in state.tensors.items()
+        if not name.startswith(f"{EXTRA}.")
+    }
+    extra = stored_extra(state)
+    tensors |= {name: value for name, value in extra.items() if isinstance(value, torch.Tensor)}
+    if others := sorted(extra.keys() - tensors.keys()):
+        say(f"warning: {', '.join(others[:3])} is left out: safetensors holds only tensors")
     for name, first in state.counters.items():
         kind, _, tied = name.partition(".")
         if kind == "tied":  # the format knows no two names of one memory

@@ -14,7 +14,17 @@ log = logging.getLogger(__name__)
 
 FILE = "warnings.json"
 FORMAT = 1
-CATEGORIES = ("scheduler", "scaler", "average", "hook", "optimizer", "data", "changed", "gradients")
+CATEGORIES = (
+    "scheduler",
+    "scaler",
+    "average",
+    "hook",
+    "optimizer",
+    "state",
+    "data",
+    "changed",
+    "gradients",
+)
 """The names that `track(ignore_warnings=...)` takes; docs/resume.md describes each."""
 
 

@@ -159,7 +159,7 @@ def resume(session: Session) -> None:
         checked = ("model", "average", "optimiser")
         keeper.require_finite(session.parts(), checked, may_recover=session.rules.mends)
     if found := keeper.found:
-        session.load(keeper.restored(session.parts()))
+        session.load(keeper.restored(session.parts(), lazy=("model", "optimiser", "average")))
         if found.size != session.comm.size:
             random.seed_rank(session.clock.samples)
     metrics = keeper.claimed_run.folder.metrics if keeper.claimed_run else None

@@ -9,14 +9,16 @@ guard with each entry point.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 from hpctrain.clock import Reached
+from hpctrain.errors import say
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
+from hpctrain.runs.checkpoint.comparison import Comparison, Expectation
 from hpctrain.runs.checkpoint.finite import FiniteCheck
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.claim.opening import ClaimedRun
@@ -82,6 +84,7 @@ class Keeper:
             refused=[refusal.name for refusal in self.found.refused] if self.found else (),
         )
         self.journal = Journal(Progress(None, "none"), comm.size, 1, folder, rank=comm.rank)
+        self._has_named_rank = False
 
     def require_finite(
         self, initial: dict[str, State], parts: Collection[str], *, may_recover: bool
@@ -96,15 +99,17 @@ class Keeper:
         self.saves.finite_check = FiniteCheck(initial, parts)
         self.saves.may_recover = may_recover
 
-    def restored(self, parts: dict[str, State]) -> dict[str, State]:
+    def restored(self, parts: dict[str, State], lazy: Collection[str] = ()) -> dict[str, State]:
         """Local. What the checkpoint holds of these components; nothing where there is none.
+
+        The tensors of the parts in `lazy` are read one at a time, whenever they are used.
 
         Raises:
             ConfigError: it is of others.
         """
         if self.found is None:
             return {}
-        return restore.load(self.found.path, self._comm.rank, self._comm.size, parts)
+        return restore.load(self.found.path, self._comm.rank, self._comm.size, parts, lazy)
 
     def open_record(
         self,
@@ -153,14 +158,17 @@ class Keeper:
         )
         self.saves.before_change = self.journal.flush
 
-    def numbers(self, late: int = 0) -> tuple[int, tuple[float, float, float]]:
+    def numbers(
+        self, late: int = 0, update_s: float = 0.0
+    ) -> tuple[int, tuple[float, float, float]]:
         """Local. What this rank says after a step: a reason to stop, and how far its save is.
 
         Args:
             late: After how many more steps all ranks know of it.
+            update_s: How long a stop may then have to wait for the end of a gradient accumulation.
         """
         done, failed, wanted = self.saves.numbers()
-        return self.stop.poll(self.saves.save_s, late), (done, failed, wanted)
+        return self.stop.poll(self.saves.save_s + update_s, late), (done, failed, wanted)
 
     def advance(self, reached: Reached, reduced: Sequence[float]) -> None:
         """Local. Move the save under way on, by the maxima of what all ranks said of it.
@@ -171,6 +179,35 @@ class Keeper:
         """
         self.journal.checkpoint(reached, self.saves.advance(reduced))
 
+    def save(
+        self, reached: Reached, parts: dict[str, State], compared: Mapping[str, Expectation]
+    ) -> None:
+        """Start a save. Collective.
+
+        Args:
+            reached: How far the training is.
+            parts: The state of every component.
+            compared: The parts that hold the user's objects. Their tensors are stored once only
+                where a checksum shows them equal on all ranks.
+        """
+        if self._comm.size == 1:
+            self.saves.save(reached.step, parts)
+            return
+        comparison = Comparison(self._comm, parts, compared, partial(self._name_rank, reached))
+        self.saves.save(reached.step, parts, comparison.finish)
+
+    def _name_rank(self, reached: Reached, difference: str) -> None:
+        if self._comm.rank == 0 and not self._has_named_rank:
+            self._has_named_rank = True
+            text = (
+                f"after step {reached.step} {difference}, although they must be equal. Usual "
+                "causes are code that changes parameters by a rank's own data or random numbers, "
+                "gradients that are not averaged, and faulty memory. The checkpoint keeps each "
+                "rank's values; an export and another world size take those of rank 0"
+            )
+            say(f"warning: {text}")
+            self.journal.note(reached, text)
+
     def finish_save(self, reached: Reached) -> None:
         """Collective. Wait for the save under way, if any."""
         self.journal.checkpoint(reached, self.saves.drain(partial(self._comm.allreduce, op="max")))
@@ -178,7 +215,7 @@ class Keeper:
     def save_last(
         self,
         reached: Reached,
-        parts: Callable[[], dict[str, State]],
+        save: Callable[[], None],
         *,
         stopped: bool,
         moved: bool = False,
@@ -187,7 +224,7 @@ class Keeper:
 
         Args:
             reached: How far it is.
-            parts: Gives the state of every component, when all that is done is in it.
+            save: Starts a save of all that is done, through `save`.
             stopped: Whether it ends early.
             moved: Whether something changed since the last save that no step counts.
 
@@ -198,7 +235,7 @@ class Keeper:
         self._watchdog.enter("checkpoint")
         self.finish_save(reached)
         while self.saves.due_at_end(reached.step, stopped=stopped, moved=moved):
-            self.saves.save(reached.step, parts())
+            save()
             self.finish_save(reached)
             moved = False
         self.saves.require_last()

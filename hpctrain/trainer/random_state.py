@@ -18,6 +18,8 @@ class RandomState:
 
     def __init__(self, seed: int, rank: int) -> None:
         self._seed, self._rank = seed, rank
+        self.gpu: torch.device | None = None
+        """The GPU whose generator is saved; None for the current one."""
 
     def seed_model(self) -> None:
         """Equal seeds on all ranks, for equal initial parameters. Local."""
@@ -32,7 +34,7 @@ class RandomState:
         """Local. All generators as integer tensors."""
         tensors = GLOBAL.state()
         if torch.cuda.is_initialized():  # to ask for it in a run on CPUs would start it
-            tensors["cuda"] = torch.cuda.get_rng_state()
+            tensors["cuda"] = torch.cuda.get_rng_state(self.gpu or "cuda")
         placed = {name: Placed(t, "per_rank", "reset") for name, t in tensors.items()}
         return State(tensors=placed)
 
@@ -43,7 +45,7 @@ class RandomState:
             return
         GLOBAL.load(tensors)
         if "cuda" in tensors and torch.cuda.is_initialized():
-            torch.cuda.set_rng_state(tensors["cuda"])
+            torch.cuda.set_rng_state(tensors["cuda"], self.gpu or "cuda")
 
     @staticmethod
     def _seed_all(seed: int) -> None:

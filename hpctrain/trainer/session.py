@@ -38,6 +38,7 @@ from hpctrain.noise.form import choose_form
 from hpctrain.noise.measurement import MeasuredStep, Measurement
 from hpctrain.noise.whole_set import measure_diversity
 from hpctrain.regularise.regularisers import Regularisers
+from hpctrain.runs.checkpoint.comparison import Expectation
 from hpctrain.runs.recording.journal import Journal
 from hpctrain.state import Counter, State, Stateful
 from hpctrain.sync.rule import RuleContext, StepInfo
@@ -397,7 +398,10 @@ class Session:
 
     def save(self) -> None:
         """Collective. Start a save."""
-        self.keeper.saves.save(self.clock.step, self._finished_parts())
+        parts = self._finished_parts()
+        parameters = [name for name in parts["model"].tensors if name.startswith("param.")]
+        compared = {"model": Expectation(parameters), "optimiser": Expectation()}
+        self.keeper.save(self.clock, parts, compared)
 
     def save_and_wait(self, *, stopped: bool) -> None:
         """Collective. Tell the last steps, and save as `Keeper.save_last`."""
@@ -405,7 +409,7 @@ class Session:
         if not (stopped or self.clock.done):
             self.journal.last_step(self.clock, self.agreement.finish(), self.measurement.tally)
         self.agreement.drain()
-        self.keeper.save_last(self.clock, self._finished_parts, stopped=stopped)
+        self.keeper.save_last(self.clock, self.save, stopped=stopped)
 
     def _finished_parts(self) -> dict[str, State]:
         """Collective. As `parts`, when all that is under way has ended."""

@@ -206,6 +206,13 @@ class StopRequest:
             self._found = max(self._found, STOP_FILE)
         return max(self._found, self._signalled)
 
+    def is_last_chance(self, save_s: float) -> bool:
+        """Return whether half of the reserve is used up, so that the save must begin now. Local."""
+        total_s = max(self.end_s - self._start_s, 0.0)
+        needed_s = save_s + 2 * self._poll_s
+        limit_s = (needed_s + budget_s(save_s, self._poll_s, total_s)) / 2
+        return self.end_s - self._clock() <= limit_s
+
     @property
     def end_s(self) -> float:
         """When the job ends, in seconds since the epoch; inf if nobody said."""

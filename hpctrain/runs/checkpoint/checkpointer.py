@@ -167,15 +167,19 @@ class Checkpointer:
             self._overdue = True
         return self._overdue and self.phase == "idle"
 
-    def save(self, step: int, parts: dict[str, State]) -> float:
+    def save(
+        self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
+    ) -> float:
         """Copy `parts` and start writing; returns the stall in seconds. Local, on all ranks alike.
+
+        The arguments are those of `SnapshotMemory.take`.
 
         Raises:
             ValueError: a tensor or counter that cannot be stored (a defect of its component).
         """
         assert self.phase == "idle", f"save at step {step} while {self.phase} step {self._step}"
         self._started_s = self._clock()
-        snapshot = self._host.take(step, parts)
+        snapshot = self._host.take(step, parts, additions)
         self._step, self._bytes = step, snapshot.nbytes
         self._saves += 1
         self._overdue = False

@@ -39,6 +39,9 @@ VERSION = 1
 LAID_OUT = 2
 """Of `state.json` alone, where weights lie channels-last in flat vectors (`state.CHANNELS_LAST`):
 a reader of version 1 would take those vectors for others."""
+EXTENDED = 3
+"""Of `state.json` alone, where a part has extra state or differs between ranks (`state.EXTRA`,
+`state.PER_RANK`): a reader of version 2 would drop these."""
 MANIFEST = "manifest.json"
 STATE = "state.json"
 REPLICATED = "replicated.safetensors"

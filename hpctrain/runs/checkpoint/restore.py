@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
-from safetensors import safe_open
 
-from hpctrain.errors import ConfigError, DataError, require_format
-from hpctrain.runs.checkpoint.manifest import LAID_OUT, REPLICATED, STATE, VERSION, rank_name
+from hpctrain.errors import ConfigError, DataError
+from hpctrain.runs.checkpoint.files import Files, read_json
+from hpctrain.runs.checkpoint.manifest import STATE
 from hpctrain.runs.checkpoint.snapshot import decode
 from hpctrain.runs.waiting import told
 from hpctrain.state import (
+    EXTRA,
+    OWN,
+    OWN_LAYOUT,
+    PER_RANK,
     Counter,
     Pieces,
     Placed,
-    Placement,
-    Resize,
     Span,
     State,
     plain_name,
@@ -28,39 +30,13 @@ from hpctrain.state import (
 )
 
 
-class _Files:
-    """The files of one checkpoint, each opened and parsed once, when it is first needed. Local."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._tables: dict[int, dict[str, Any]] = {}
-        self._tensors: dict[str, Any] = {}
-
-    def table(self, rank: int) -> dict[str, Any]:
-        """What a rank wrote, by "part/name"."""
-        if rank not in self._tables:
-            content = _content(self.folder / f"{rank_name(rank)}.json")
-            self._tables[rank] = content["tensors"]
-        return self._tables[rank]
-
-    def read(self, rank: int, key: str) -> torch.Tensor:
-        """A tensor that a rank wrote for itself."""
-        return self._read(f"{rank_name(rank)}.safetensors", key)
-
-    def read_replicated(self, key: str) -> torch.Tensor:
-        """A tensor that all ranks had, and rank 0 wrote."""
-        return self._read(REPLICATED, key)
-
-    def _read(self, name: str, key: str) -> torch.Tensor:
-        if name not in self._tensors:
-            self._tensors[name] = safe_open(self.folder / name, framework="pt")
-        # Copied: a mapped tensor would crash its reader when the checkpoint is pruned on NFS.
-        return cast("torch.Tensor", self._tensors[name].get_tensor(key)).clone()
-
-
 @told("reading the checkpoint")
 def load(
-    folder: Path, rank: int, size: int, own: dict[str, State] | None = None
+    folder: Path,
+    rank: int,
+    size: int,
+    own: dict[str, State] | None = None,
+    lazy: Collection[str] = (),
 ) -> dict[str, State]:
     """The states of all parts for `rank` of `size` ranks. Local: every rank reads for itself.
 
@@ -70,16 +46,20 @@ def load(
     `folder` is a checkpoint that rank 0 has verified (`manifest.latest`). At the number of ranks
     that wrote it every tensor comes back bitwise equal; at another number, by its resize rule
     (hpctrain/state.py). Sums and means over old ranks are taken in rank order, floats in float64
-    and rounded once. Tensors are fresh host memory, in no way tied to the files.
+    and rounded once. Tensors are fresh host memory, in no way tied to the files. Those of the parts
+    in `lazy` are read only when they are used (`files.Stored`).
 
     Raises:
         DataError: the old ranks' tensors do not fit together; names the tensor.
-        ConfigError: it holds less than this hpctrain needs, or more than it knows.
+        ConfigError: it holds less than this hpctrain needs, or more than it knows, or state that is
+            sharded over another number of ranks.
         NewerFormat: a newer hpctrain wrote it.
     """
-    state, files = _content(folder / STATE), _Files(folder)
+    state, files = read_json(folder / STATE), Files(folder, lazy)
     same = size == state["size"]
     parts = {part: _replicated(files, part, c, same) for part, c in state["parts"].items()}
+    if not same:
+        _require_resizable(folder, parts, state["size"], size)
     own = own or {}
     if missing := sorted(own.keys() - parts.keys()):
         raise ConfigError(
@@ -101,7 +81,32 @@ def load(
     for key, placed in found.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
-    return {part: _with_plain_names(state) for part, state in parts.items()}
+    return {part: _with_plain_names(_with_own(state)) for part, state in parts.items()}
+
+
+def _require_resizable(folder: Path, parts: Mapping[str, State], before: int, now: int) -> None:
+    for part, state in parts.items():
+        if name := state.counters.get(PER_RANK):
+            raise ConfigError(
+                f"{folder}: {before} ranks wrote it and {now} have started, but each rank has its "
+                f"own state in {part} (tensor {name} differs), as with FSDP1, experts, ZeRO or an "
+                f"optimizer that divides its work. hpctrain cannot redistribute such state: resume "
+                f"with {before} ranks"
+            )
+
+
+def _with_own(state: State) -> State:
+    """Put what this rank had other than rank 0 in its place; see `comparison.py`."""
+    own, counters = state.below(OWN).tensors, state.counters
+    tensors = {n: placed for n, placed in state.tensors.items() if not n.startswith(f"{OWN}.")}
+    names: Collection[str] = tensors
+    if layout := own.pop(OWN_LAYOUT.removeprefix(f"{OWN}."), None):
+        content = json.loads(layout.tensor.numpy().tobytes())
+        counters, names = content["counters"], set(content["tensors"])
+    elif text := own.pop("text", None):  # as releases up to 0.2.0 wrote it
+        counters, names = {"content": text.tensor.numpy().tobytes().decode()}, ()
+    kept = {n: one for n, one in tensors.items() if n in names or one.placement != "replicated"}
+    return State(kept | own, counters)
 
 
 def load_counters(folder: Path) -> dict[str, State]:
@@ -110,7 +115,7 @@ def load_counters(folder: Path) -> dict[str, State]:
     Raises:
         NewerFormat: a newer hpctrain wrote it.
     """
-    parts = _content(folder / STATE)["parts"]
+    parts = read_json(folder / STATE)["parts"]
     decoded = {part: {n: decode(v) for n, v in c["counters"].items()} for part, c in parts.items()}
     return {part: State(counters=counters) for part, counters in decoded.items()}
 
@@ -124,16 +129,18 @@ def load_part(folder: Path, part: str) -> State:
         DataError: it has no such part, or the old ranks' tensors do not fit together.
         NewerFormat: a newer hpctrain wrote it.
     """
-    written = _content(folder / STATE)
+    written = read_json(folder / STATE)
     if part not in written["parts"]:
         raise DataError(f"{folder / STATE}: has no part {part!r}: {', '.join(written['parts'])}")
-    files = _Files(folder)
+    files = Files(folder)
     state = _replicated(files, part, written["parts"][part], same_size=written["size"] == 1)
     for key, placed in _resized(files, written["size"], 0, 1, part=part).items():
         state.tensors[key.split("/", 1)[1]] = placed
     for name, shape in state.counters.items():
         if name.startswith("shape."):  # a parameter that lay over the ranks
             key = f"param.{name.removeprefix('shape.')}"
+            if f"{part}/{key}" not in files.table(0):
+                continue  # a replicated DTensor or a buffer
             entry = files.table(0)[f"{part}/{key}"]
             lengths = [int(length) for length in str(shape).split()]
             pieces = Pieces(0, 1, (Span.whole(0, math.prod(lengths)),))
@@ -151,7 +158,7 @@ def load_model(folder: Path) -> State:
     Of a loop of one's own with several models it is their `nn.ModuleList`. `folder` and errors as
     for `load_part`.
     """
-    parts = _content(folder / STATE)["parts"]
+    parts = read_json(folder / STATE)["parts"]
     own = [part for part in parts if part.startswith("model.")]
     if len(own) > 1:
         whole = State()
@@ -159,7 +166,8 @@ def load_model(folder: Path) -> State:
             state, number = load_part(folder, part), part.removeprefix("model.")
             for name, placed in state.tensors.items():
                 kind, _, inner = name.partition(".")
-                whole.tensors[f"{kind}.{number}.{inner}"] = placed
+                if kind != EXTRA:
+                    whole.tensors[f"{kind}.{number}.{inner}"] = placed
         return whole
     state = load_part(folder, own[0] if own else "model")
     if "average" in parts:
@@ -172,27 +180,27 @@ def _with_plain_names(state: State) -> State:
     return State(
         {plain_name(name): placed for name, placed in state.tensors.items()},
         {
-            plain_name(name): plain_name(value) if isinstance(value, str) else value
+            plain_name(name): plain_name(str(value)) if name.startswith("tied.") else value
             for name, value in state.counters.items()
         },
     )
 
 
-def _replicated(files: _Files, part: str, content: dict[str, Any], same_size: bool) -> State:
+def _replicated(files: Files, part: str, content: dict[str, Any], same_size: bool) -> State:
     """What rank 0 wrote of a part: its counters, and the tensors equal on all ranks."""
     state = State(counters={name: decode(v) for name, v in content["counters"].items()})
     for name, entry in content["tensors"].items():
         if entry["placement"] == "replicated" and (same_size or entry["resize"] == "keep"):
-            state.tensors[name] = _placed(files.read_replicated(f"{part}/{name}"), entry)
+            state.tensors[name] = files.placed(None, f"{part}/{name}", entry)
     return state
 
 
-def _same_size(files: _Files, rank: int, size: int, *, same_replicas: bool) -> dict[str, Placed]:
+def _same_size(files: Files, rank: int, size: int, *, same_replicas: bool) -> dict[str, Placed]:
     found = {}
     for key, entry in files.table(rank).items():
         if entry["placement"] == "pieces" or (entry.get("owner") is not None and not same_replicas):
             continue
-        found[key] = _placed(files.read(entry.get("owner", rank), key), entry)
+        found[key] = files.placed(entry.get("owner", rank), key, entry)
     if not same_replicas:
         found |= _resized(files, size, rank, size, only="replica")
     return found
@@ -204,7 +212,7 @@ def _count(replicas: Mapping[str, Counter]) -> int:
 
 
 def _repieced(
-    files: _Files, old_size: int, rank: int, own: dict[str, State], share: float
+    files: Files, old_size: int, rank: int, own: dict[str, State], share: float
 ) -> dict[str, Placed]:
     """The pieces this rank has now, of the sum of the old parties that come to its party.
 
@@ -216,6 +224,10 @@ def _repieced(
         for name, placed in state.tensors.items():
             if placed.pieces is not None:
                 key = f"{part}/{name}"
+                entry = files.table(rank).get(key, {}) if rank < old_size else {}
+                if placed.resize == "keep" and pieces_of(entry) == placed.pieces:
+                    result[key] = files.placed(rank, key, entry, placed.pieces)
+                    continue
                 tensor = _assembled(files, key, old_size, rank, placed, share)
                 if tensor is not None:
                     tensor = tensor.to(placed.tensor.dtype)
@@ -224,7 +236,7 @@ def _repieced(
 
 
 def _assembled(
-    files: _Files,
+    files: Files,
     key: str,
     old_size: int,
     rank: int,
@@ -245,7 +257,7 @@ def _assembled(
         (span.stop for held in (*old, pieces) if held is not None for span in held.spans),
         default=0,
     )
-    total = torch.zeros(length, dtype=torch.float64)
+    total = torch.zeros(length, dtype=torch.float64, device="cpu")
     parties = next(held.parties for held in old if held)
     for writer, held in enumerate(old):
         if held is None:
@@ -263,8 +275,8 @@ def _assembled(
     total *= 1 / parties if own.resize == "mean" else share
     kept = len(pieces.spans) - pieces.spare
     parts = [total[span.indices()] for span in pieces.spans[:kept]]
-    parts += [torch.zeros(len(span.indices())) for span in pieces.spans[kept:]]
-    return torch.cat([torch.empty(0), *parts])
+    parts += [torch.zeros(len(span.indices()), device="cpu") for span in pieces.spans[kept:]]
+    return torch.cat([torch.empty(0, device="cpu"), *parts])
 
 
 def pieces_of(entry: dict[str, Any]) -> Pieces | None:
@@ -277,7 +289,7 @@ def pieces_of(entry: dict[str, Any]) -> Pieces | None:
 
 
 def _resized(
-    files: _Files,
+    files: Files,
     old_size: int,
     rank: int,
     size: int,
@@ -300,11 +312,11 @@ def _resized(
             tensor = _recut(files, key, entries, rank, size)
         else:
             tensor = _combined(files, key, entries, len(tables), rank, size)
-        result[key] = _placed(tensor, entry)
+        result[key] = Placed(tensor, entry["placement"], entry["resize"], owner=entry.get("owner"))
     return result
 
 
-def _recut(files: _Files, key: str, entries: dict[int, Any], rank: int, size: int) -> torch.Tensor:
+def _recut(files: Files, key: str, entries: dict[int, Any], rank: int, size: int) -> torch.Tensor:
     lengths = {old: int(entry["shape"][0]) for old, entry in entries.items()}
     start, end = shard_bounds(sum(lengths.values()), rank, size)
     pieces = []
@@ -321,7 +333,7 @@ def _recut(files: _Files, key: str, entries: dict[int, Any], rank: int, size: in
 
 
 def _combined(
-    files: _Files, key: str, entries: dict[int, Any], old_size: int, rank: int, size: int
+    files: Files, key: str, entries: dict[int, Any], old_size: int, rank: int, size: int
 ) -> torch.Tensor:
     entry = next(iter(entries.values()))
     shapes = {(tuple(other["shape"]), other["dtype"]) for other in entries.values()}
@@ -340,18 +352,7 @@ def _combined(
     ]
     if len(sources) == 1 and not mean:
         return files.read(sources[0], key)
-    total = torch.zeros(entry["shape"], dtype=total_dtype)
+    total = torch.zeros(entry["shape"], dtype=total_dtype, device="cpu")
     for old in sources:
         total += files.read(old, key)
     return (total / len(sources) if mean else total).to(dtype)
-
-
-def _content(path: Path) -> dict[str, Any]:
-    content: dict[str, Any] = json.loads(path.read_bytes())
-    require_format(content.get("format"), LAID_OUT if path.name == STATE else VERSION, path)
-    return content
-
-
-def _placed(tensor: torch.Tensor, entry: dict[str, Any]) -> Placed:
-    placement, resize = cast("Placement", entry["placement"]), cast("Resize", entry["resize"])
-    return Placed(tensor, placement, resize, owner=entry.get("owner"))

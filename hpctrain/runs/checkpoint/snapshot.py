@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -13,6 +15,7 @@ from safetensors.torch import save_file
 
 from hpctrain.runs.checkpoint.durable import sync_file, write_durably
 from hpctrain.runs.checkpoint.manifest import (
+    EXTENDED,
     LAID_OUT,
     REPLICATED,
     STATE,
@@ -20,7 +23,7 @@ from hpctrain.runs.checkpoint.manifest import (
     fingerprint,
     rank_name,
 )
-from hpctrain.state import CHANNELS_LAST, Counter, Placed, State
+from hpctrain.state import CHANNELS_LAST, EXTRA, PER_RANK, Counter, Placed, State
 
 _SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int32, torch.int64)
 
@@ -73,44 +76,63 @@ class SnapshotMemory:
         self.size = size
         self._buffers: dict[str, torch.Tensor] = {}
 
-    def take(self, step: int, parts: dict[str, State]) -> Snapshot:
+    def take(
+        self,
+        step: int,
+        parts: dict[str, State],
+        additions: Callable[[], dict[str, State]] = dict,
+    ) -> Snapshot:
         """Copy what this rank writes of `parts`. Local; overwrites the previous snapshot.
+
+        Args:
+            step: The step after which the state was taken.
+            parts: The states by name.
+            additions: Called after the copy; returns further tensors and counters of these parts.
 
         Raises:
             ValueError: a name, placement, resize rule or counter that cannot be stored.
         """
-        replicated: dict[str, torch.Tensor] = {}
-        own: dict[str, torch.Tensor] = {}
-        table: dict[str, Entry] = {}
+        snapshot = Snapshot(step, self.rank, self.size, {}, {}, {}, {})
+        gpus = self._add(snapshot, parts)
+        gpus |= self._add(snapshot, additions())
+        self._buffers = snapshot.replicated | snapshot.own
+        for gpu in gpus:
+            torch.cuda.synchronize(gpu)
+        return snapshot
+
+    def _add(self, snapshot: Snapshot, parts: dict[str, State]) -> set[torch.device]:
+        """Copy states into the snapshot, and return the GPUs from which copies are under way."""
+        gpus = set()
         for part, state in parts.items():
             if "/" in part:
                 raise ValueError(f'"{part}": the name of a part must not contain "/"')
+            snapshot.counters.setdefault(part, {}).update(state.counters)
             for name, placed in state.tensors.items():
                 key = f"{part}/{name}"
                 check_placed(key, placed)
-                tensor = placed.tensor
-                if placed.placement == "replicated" and self.rank != 0:
+                tensor, is_replicated = placed.tensor, placed.placement == "replicated"
+                if is_replicated and self.rank != 0:
                     continue
                 dtype = str(tensor.dtype).removeprefix("torch.")
                 pieces = None if placed.pieces is None else asdict(placed.pieces)
-                table[key] = Entry(
+                snapshot.table[key] = Entry(
                     placed.placement, placed.resize, dtype, list(tensor.shape), pieces, placed.owner
                 )
-                if placed.owner not in (None, self.rank):
-                    continue
-                (replicated if placed.placement == "replicated" else own)[key] = self._copy(
-                    key, tensor
-                )
-        self._buffers = {**replicated, **own}
-        if any(buffer.is_pinned() for buffer in self._buffers.values()):
-            torch.cuda.synchronize()
-        counters = {part: dict(state.counters) for part, state in parts.items()}
-        return Snapshot(step, self.rank, self.size, replicated, own, table, counters)
+                if placed.owner in (None, self.rank):
+                    copies = snapshot.replicated if is_replicated else snapshot.own
+                    copies[key] = self._copy(key, tensor)
+                    if tensor.is_cuda:
+                        gpus.add(tensor.device)
+        return gpus
 
     def _copy(self, key: str, tensor: torch.Tensor) -> torch.Tensor:
         buffer = self._buffers.get(key)
         if buffer is None or buffer.shape != tensor.shape or buffer.dtype != tensor.dtype:
-            buffer = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=tensor.is_cuda)
+            # Pinning memory opens a context on the current GPU, which the script may not have set.
+            with torch.cuda.device(tensor.device) if tensor.is_cuda else nullcontext():
+                buffer = torch.empty(
+                    tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda
+                )
         return buffer.copy_(tensor.detach(), non_blocking=tensor.is_cuda)
 
 
@@ -186,8 +208,9 @@ def _state_json(snapshot: Snapshot) -> bytes:
     for key, entry in snapshot.table.items():
         part, name = key.split("/", 1)
         parts[part]["tensors"][name] = _as_json(entry)
-    names = (name for counters in snapshot.counters.values() for name in counters)
+    names = {name for counters in snapshot.counters.values() for name in counters}
     version = LAID_OUT if any(name.startswith(CHANNELS_LAST) for name in names) else VERSION
+    version = EXTENDED if names & {EXTRA, PER_RANK} else version
     content = {"format": version, "step": snapshot.step, "size": snapshot.size, "parts": parts}
     return json.dumps(content, indent=1, allow_nan=False).encode()
 

@@ -12,6 +12,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpctrain.errors import UsageError
+from hpctrain.models.checksum import checksum
 from hpctrain.models.flat import FlatModel
 from hpctrain.trainer.own_loop.apart import take_new
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
@@ -20,7 +21,7 @@ from hpctrain.trainer.own_loop.ddp_refusal import refuse_ddp_wrappers
 from hpctrain.trainer.own_loop.door import Door
 from hpctrain.trainer.own_loop.passes import At, Passes
 from hpctrain.trainer.own_loop.together import each
-from hpctrain.trainer.own_loop.values import all_equal, checksum, from_root, summed
+from hpctrain.trainer.own_loop.values import all_equal, from_root, summed
 from hpctrain.transport.communicator import Communicator
 
 _CHECK_AT_MOST_EVERY = 1024

@@ -17,14 +17,16 @@ from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.setting import ExchangeContext
-from hpctrain.models.flat import FlatModel, all_finite, load_module_state, module_state
+from hpctrain.models.checksum import checksum
+from hpctrain.models.flat import FlatModel, all_finite
+from hpctrain.models.module_state import load_module_state, module_state
 from hpctrain.runs.waiting import told
 from hpctrain.state import State
 from hpctrain.table import WatchdogConfig
 from hpctrain.trainer.own_loop.held_back import by_parameter, take_over
 from hpctrain.trainer.own_loop.outside import entries, mean_gradient, mean_rows
 from hpctrain.trainer.own_loop.together import follow_layout
-from hpctrain.trainer.own_loop.values import checksum, same_optimizer
+from hpctrain.trainer.own_loop.values import same_optimizer
 from hpctrain.transport.communicator import Communicator, Handle, Ledger
 from hpctrain.transport.dense_reducer import make_reducer
 

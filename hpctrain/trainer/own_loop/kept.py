@@ -1,49 +1,64 @@
-"""Any object with `state_dict` and `load_state_dict`, as a part of a checkpoint."""
+"""The objects that a script gives to `track`, each as one part of a checkpoint."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
+from hpctrain.models import stateful
+from hpctrain.models.module_state import load_module_state, module_state
+from hpctrain.models.packing import pack, spread_shapes, unpack
 from hpctrain.models.spread import is_spread, part_of, spread_like
 from hpctrain.state import Placed, State
-from hpctrain.trainer.own_loop.nested import pack, spread_shapes, unpack
-from hpctrain.trainer.own_loop.values import checksum, fingerprint, give_state
-from hpctrain.transport.communicator import Communicator
+from hpctrain.trainer.own_loop.values import give_state
 
-_SMALL_BYTES = 1 << 20
-"""Tensors up to here are compared bit by bit, others by a sum."""
+CONTENT = "content"
+"""The counter with the packed `state_dict()`; its tensors are named by their index."""
 
 
 class Entries:
-    """A dictionary in which a loop holds what it takes over from one step to the next. Local."""
+    """A dictionary in which a loop holds what it carries from one step to the next. Local."""
 
     def __init__(self, entries: dict[Any, Any]) -> None:
         self._entries = entries
 
     def state_dict(self) -> dict[Any, Any]:
-        """The dictionary itself."""
+        """Return the dictionary itself."""
         return self._entries
 
     def load_state_dict(self, state: dict[Any, Any]) -> None:
-        """Give it these entries, and no others."""
+        """Replace its entries."""
         self._entries.clear()
         self._entries.update(state)
 
 
+class Attributes:
+    """Gives `state_dict()` to a random generator, a dataclass or a DDP hook's state. Local."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+    def state_dict(self) -> Any:
+        """Return what `stateful.state_of` knows of the object, or else its attributes."""
+        state = stateful.state_of(self.value)
+        return stateful.attributes_of(self.value) if state is None else state
+
+    def load_state_dict(self, state: Any) -> None:
+        """Restore the object in place."""
+        stateful.restored(self.value, state)
+
+
 class Kept:
-    """Every method is local, but for `state` with `comm`.
+    """Any object with `state_dict()` and `load_state_dict()`. Every method is local.
 
     Args:
         name: What the script calls it.
         kept: The object.
-        spread: Parameters that lie over ranks; what an optimizer remembers of them does too.
-        comm: The ranks, where each may have values of its own in the object, such as a batch. With
-            another number of ranks all go on with rank 0's.
-        replicas: Whether every rank's floating-point tensors are kept in any case.
+        spread: The sharded parameters; an optimizer's state for them is sharded in the same way.
+        gpu: The model's GPU, to which tensors return that were saved from a GPU.
     """
 
     def __init__(
@@ -51,61 +66,78 @@ class Kept:
         name: str,
         kept: Any,
         spread: Sequence[nn.Parameter] = (),
-        comm: Communicator | None = None,
-        *,
-        replicas: bool = False,
+        gpu: torch.device | None = None,
     ) -> None:
-        self._name, self._kept, self._comm, self._replicas = name, kept, comm, replicas
+        self.name, self.kept, self._gpu = name, kept, gpu
         self._like = {tuple(parameter.shape): parameter for parameter in spread}
-        self.is_optimizer = hasattr(kept, "param_groups")
+        self._overwrites = False
+        """Whether a restore may overwrite the tensors that the object holds now."""
 
     def state(self) -> State:
-        """Numbers and text as one JSON counter, tensors beside it: rank 0's, and what differs."""
-        text, tensors = pack(self._kept.state_dict(), f"{self._name}.state_dict()", spread=True)
+        """Return numbers and text as one JSON counter, with the tensors beside it."""
+        what = f"{self.name}.state_dict()"
+        text, tensors = pack(self.state_dict(), what, spread=True, objects=True)
         placed = {
             str(at): part_of(t) if is_spread(t) else Placed(t) for at, t in enumerate(tensors)
         }
-        own = {} if self._comm is None else _own(self._comm, text, placed, self._replicas)
-        return State(placed | {f"own.{name}": one for name, one in own.items()}, {"content": text})
+        state = State(placed, {CONTENT: text})
+        if on_gpu := [str(at) for at, tensor in enumerate(tensors) if tensor.is_cuda]:
+            state.counters["on_gpu"] = " ".join(on_gpu)
+        return state
+
+    def state_dict(self) -> Any:
+        """Return what is saved of the object."""
+        return self.kept.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        """Restore the object from that."""
+        give_state(self.kept, state)
 
     def expected(self, stored: State) -> State:
-        """Which parts this rank takes of a checkpoint's tensors: the object may have none yet."""
-        shapes = spread_shapes(str(stored.counters["content"]))
+        """Return the shards that this rank takes of a checkpoint; the object may have none yet."""
+        shapes = spread_shapes(str(stored.counters[CONTENT]))
         return State({str(at): part_of(self._like[shape]) for at, shape in shapes.items()})
 
     def load_state(self, state: State) -> None:
-        """Give the object its state back, for it to keep: where its own tensors are."""
-        _, own = pack(self._kept.state_dict(), self._name)
-        text = str(state.counters["content"])
-        stored = {name: placed for name, placed in state.tensors.items() if name.isdigit()}
-        mine = {name: placed.tensor for name, placed in state.below("own").tensors.items()}
-        if "text" in mine:
-            text = bytes(mine.pop("text").tolist()).decode()
-            stored = {name: placed for name, placed in stored.items() if placed.pieces}
-        found = {name: placed.tensor for name, placed in stored.items()} | mine
-        tensors = [found[str(at)] for at in range(len(found))]
-        places = [t.device for t in (own if len(own) == len(tensors) else tensors)]
-        placed: list[Any] = [
-            t.to(place, copy=True) for t, place in zip(tensors, places, strict=True)
-        ]
-        for at, shape in spread_shapes(text).items():
-            whole = self._like[shape]
-            placed[at] = spread_like(whole, placed[at].to(whole.device))
-        give_state(self._kept, unpack(text, placed))
+        """Restore the object, moving one tensor at a time to its device."""
+        current, text = self.state_dict(), str(state.counters[CONTENT])
+        _, live = pack(current, self.name, objects=True)
+        count, shapes = sum(name.isdigit() for name in state.tensors), spread_shapes(text)
+        on_gpu = str(state.counters.get("on_gpu", "")).split()
+        tensors: list[Tensor] = []
+        for index in range(count):
+            stored = state.tensors[str(index)]
+            old = live[index] if len(live) == count else None
+            whole = self._like[shapes[index]] if index in shapes else None
+            device: Any = (self._gpu if str(index) in on_gpu else None) or "cpu"
+            if (like := old if whole is None else whole) is not None and not like.is_cpu:
+                device = like.device
+            tensor = _restored(stored, device, old if self._overwrites else None)
+            tensors.append(tensor if whole is None else spread_like(whole, tensor))
+        self.load_state_dict(unpack(text, tensors, current))
 
 
-def _own(
-    comm: Communicator, text: str, placed: Mapping[str, Placed], replicas: bool
-) -> dict[str, Placed]:
-    """Collective. What this rank has other than rank 0; all of it where the text differs."""
-    tensors = {name: one.tensor for name, one in placed.items() if one.placement == "replicated"}
-    seen = {
-        name: (fingerprint if tensor.nbytes <= _SMALL_BYTES else checksum)([tensor]).hex()
-        for name, tensor in tensors.items()
-        if not (replicas and tensor.is_floating_point())
-    }
-    told = comm.broadcast_json([text, seen])
-    own = {name: tensors[name] for name, hashed in seen.items() if hashed != told[1].get(name)}
-    if text != told[0]:
-        own = tensors | {"text": torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")}
-    return {name: Placed(tensor, "per_rank", "reset") for name, tensor in own.items()}
+class KeptModule(Kept):
+    """A further module, such as averaged weights, which is saved as the model is."""
+
+    def state(self) -> State:
+        return module_state(self.kept)
+
+    def expected(self, stored: State) -> State:
+        return super().expected(stored) if CONTENT in stored.counters else self.state()
+
+    def load_state(self, state: State) -> None:
+        if CONTENT in state.counters:  # as releases up to 0.2.0 wrote it
+            super().load_state(state)
+        else:
+            load_module_state(self.kept, state)
+
+
+def _restored(stored: Placed, device: Any, old: Tensor | None) -> Tensor:
+    """Return the stored values in memory that the object may keep: in `old`, if that fits."""
+    values = stored.tensor
+    if old is not None and old.dtype == values.dtype:
+        values = values.view(old.shape) if stored.pieces else values  # a shard is stored flat
+        if old.shape == values.shape:
+            return old.copy_(values)
+    return values.to(device, copy=not stored.is_read_anew)

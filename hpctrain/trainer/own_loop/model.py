@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from hpctrain.models.flat import load_module_state, module_state
+from hpctrain.models.module_state import load_module_state, module_state
 from hpctrain.state import State
 from hpctrain.trainer.own_loop.together import each
 from hpctrain.trainer.own_loop.unused import UnusedGradients
@@ -24,6 +24,7 @@ class Model:
         given: As the script has it.
         optimizer: Of its parameters.
         is_open: Says whether a step is under way that must end before anything can be saved.
+        ddp: The `DistributedDataParallel` around it, if there is one.
     """
 
     algorithm = "the script's own"
@@ -38,9 +39,11 @@ class Model:
         given: nn.Module,
         optimizer: torch.optim.Optimizer,
         is_open: Callable[[], bool] = lambda: False,
+        ddp: nn.Module | None = None,
     ) -> None:
         self.given, self.optimizer, self._is_open = given, optimizer, is_open
-        self._unused = [UnusedGradients(one) for one in each(optimizer)]
+        self.ddp = ddp
+        self._unused = [UnusedGradients(one, given) for one in each(optimizer)]
 
     def tally(self) -> dict[str, Any]:
         """Local. Fields for a step's line of the record (`runs.metrics.FIELDS`)."""
@@ -54,7 +57,7 @@ class Model:
     @property
     def fresh(self) -> bool:
         """Local. Whether there are gradients that no update has used."""
-        return any(unused.exist for unused in self._unused)
+        return any([unused.exist for unused in self._unused])  # each remembers its last look
 
     def states(self, name: str) -> dict[str, State]:
         """Collective. What a checkpoint holds of it beside the optimizer."""
@@ -72,3 +75,18 @@ class Model:
         """Remove the hooks; collective with `together`."""
         for unused in self._unused:
             unused.close()
+
+
+def wrappers_of(model: Any) -> list[Any]:
+    """Return the model and what is inside DDP and torch.compile, outermost first. Local."""
+    layers = [model]
+    while isinstance(model, nn.Module):
+        is_parallel = isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel))
+        model = model.module if is_parallel else model._modules.get("_orig_mod")
+        layers += [model] * (model is not None)
+    return layers
+
+
+def unwrapped(model: Any) -> Any:
+    """Return the model inside torch's wrappers, in whatever order they were applied. Local."""
+    return wrappers_of(model)[-1]

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Sampler
 
 from hpctrain.errors import UsageError
-from hpctrain.trainer.own_loop.nested import pack
+from hpctrain.models.packing import pack
 from hpctrain.trainer.own_loop.values import fingerprint
 
 _DATA = frozenset({"dataset", "data_source"})

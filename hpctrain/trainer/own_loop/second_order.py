@@ -19,7 +19,8 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from hpctrain.errors import UsageError
-from hpctrain.trainer.own_loop.values import all_equal, checksum, summed
+from hpctrain.models.checksum import checksum
+from hpctrain.trainer.own_loop.values import all_equal, summed
 from hpctrain.transport.communicator import Communicator
 
 

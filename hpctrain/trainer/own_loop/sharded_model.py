@@ -23,10 +23,10 @@ from torch.utils._pytree import tree_map_only
 from hpctrain.data.nested import tensors_of
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
+from hpctrain.models.packing import pack
 from hpctrain.models.spread import by_slot, is_spread, local_part, of_slot, reshard, spread_like
 from hpctrain.state import State
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
-from hpctrain.trainer.own_loop.nested import pack
 from hpctrain.trainer.own_loop.passes import Passes, at_end_of_pass
 from hpctrain.trainer.own_loop.values import all_equal, from_root
 from hpctrain.transport.communicator import Communicator

@@ -18,7 +18,7 @@ from torch import nn
 from hpctrain.errors import UsageError
 from hpctrain.models.spread import reshard
 from hpctrain.trainer.own_loop.door import Door, finish_joined, ranks_for, script_on
-from hpctrain.trainer.own_loop.model import Model
+from hpctrain.trainer.own_loop.model import Model, unwrapped, wrappers_of
 from hpctrain.trainer.own_loop.this_rank import ddp_command
 from hpctrain.trainer.own_loop.together import each, together
 from hpctrain.transport.communicator import Communicator
@@ -59,8 +59,9 @@ def track(
             group a timeout.
         ignore_warnings: Categories of warnings about a resume to switch off, such as
             ["scheduler"] where the script restores its scheduler itself; True for all of them.
-        **objects: By any name: the loader, schedulers, a GradScaler, averaged models, anything with
-            `state_dict()` and `load_state_dict()`.
+        **objects: By any name: the loader, schedulers, a GradScaler, further modules and
+            optimizers, a DDP hook's state, random generators, dictionaries, dataclasses, and
+            anything with `state_dict()` and `load_state_dict()`.
         comm: The ranks; default: all that the launcher started.
 
     Raises:
@@ -69,6 +70,9 @@ def track(
     """
     given = together(optimizer)
     gathers = getattr(each(given)[0], "gradient_state", None)  # Accelerate's says if it accumulates
+    scaler = getattr(each(given)[0], "scaler", None) if gathers else None  # Accelerate's own
+    if scaler is not None and not any(one is scaler for one in objects.values()):
+        objects["accelerate.scaler"] = scaler
     door = tracked(model, given, comm, lambda: not getattr(gathers, "sync_gradients", True))
     door.track(
         out=out,
@@ -108,17 +112,11 @@ def tracked(
         _require_together(ranks)
     plain = together([*map(_plain, each(optimizer))])
     _require_trained(inner, plain)
-    door = Door(ranks, Model(inner, plain, is_open))
+    ddp = [w for w in wrappers_of(model) if isinstance(w, nn.parallel.DistributedDataParallel)]
+    door = Door(ranks, Model(inner, plain, is_open, *ddp[:1]))
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
         door.watchdog.expect_ddp()
     return door
-
-
-def unwrapped(model: nn.Module) -> nn.Module:
-    """Local. The model inside torch's wrappers, whose names are not its own."""
-    while isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel)):
-        model = model.module
-    return model
 
 
 def _plain(optimizer: Any) -> torch.optim.Optimizer:

@@ -11,26 +11,20 @@ import logging
 import os
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, NoReturn
 from weakref import WeakSet
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from torch.utils.data import DataLoader
 
-from hpctrain.clock import Stand
+from hpctrain.clock import Reached, Stand
 from hpctrain.errors import (
     EXIT_STOPPED,
-    ConfigError,
     HpctrainError,
     UsageError,
     say,
 )
-from hpctrain.models.layout import lay_like_parameters
-from hpctrain.models.spread import is_spread, reshard, slot_of
 from hpctrain.runs import environment
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.progress import Progress
@@ -42,15 +36,16 @@ from hpctrain.trainer import stop
 from hpctrain.trainer.agreement import EVERY, Looks
 from hpctrain.trainer.keeper import Keeper
 from hpctrain.trainer.own_loop import exit_code
+from hpctrain.trainer.own_loop.accumulation import Accumulation
 from hpctrain.trainer.own_loop.apart import LoopRandomState
 from hpctrain.trainer.own_loop.attached_model import AttachedModel
 from hpctrain.trainer.own_loop.claim import Claim
 from hpctrain.trainer.own_loop.counting import Loops
-from hpctrain.trainer.own_loop.given_loader import GivenLoader
-from hpctrain.trainer.own_loop.kept import Entries, Kept
 from hpctrain.trainer.own_loop.model import Model
+from hpctrain.trainer.own_loop.omissions import Omissions
 from hpctrain.trainer.own_loop.record import MetricLogger
-from hpctrain.trainer.own_loop.together import each
+from hpctrain.trainer.own_loop.script_setup import ScriptSetup
+from hpctrain.trainer.own_loop.script_state import ScriptState
 from hpctrain.trainer.own_loop.tracked_loader import TrackedLoader
 from hpctrain.trainer.own_loop.uneven_loaders import UnevenLoaders
 from hpctrain.trainer.own_loop.values import from_root
@@ -63,12 +58,9 @@ from hpctrain.units import argument_seconds
 log = logging.getLogger(__name__)
 
 _STANDS_STILL = 100
-"""Batches for which a save waits, for an update or the loader whose batch came first."""
+"""Batches for which a save waits for the loader whose batch came first."""
 _LOOP_ENDED = 100
 """Sent in place of a reason to stop by a rank whose loop has ended; greater than all reasons."""
-
-_OWN = frozenset({"random", "loop"})
-"""Parts of every checkpoint, beside the objects of the script."""
 
 
 class Tracking:
@@ -112,36 +104,22 @@ class Tracking:
         walltime_s = min(
             (argument_seconds("sync.track(walltime=...)", one) for one in limits), default=None
         )
-        if taken := sorted(_OWN & objects.keys()):
-            raise UsageError(f"sync.track({taken[0]}=...): hpctrain's own; take another name")
-        self._optimizers = [one for model in models for one in each(model.optimizer)]
         seed = int(from_root(comm, torch.initial_seed() % 2**63, "the seed"))
         self._random = LoopRandomState(seed, comm)
-        objects = self._with_optimizers(objects, models, comm)
+        self._state = state = ScriptState(comm, models, objects, self._random, self.warnings)
+        self._setup = ScriptSetup(state, self.warnings)
+        self._accumulation = Accumulation(models)
         self._comm, self._models, self._meet = comm.duplicate(), models, meet
         self._watchdog = watchdog
-        self._replicas = next((model.replicas for model in models if model.replicas), None)
+        self._replicas, self._optimizers = state.replicas, state.optimizers
         self._message = StepMessage(comm.duplicate())
         self._looks = Looks(self._message, in_step=self._replicas is None)
         self._rounds, self._began_s, self._reason = 0, time.monotonic(), stop.NONE
-        self.loaders = {n: one for n, one in objects.items() if isinstance(one, TrackedLoader)}
+        self.loaders = state.loaders
         self._loops = Loops(self.loaders.values())
-        for model in models:
-            reshard(model.given)
-        spread = [p for model in models for p in model.given.parameters() if is_spread(p)]
-        self._party = party_of(comm, spread[0]) if spread else None
-        apart = self._replicas is not None
-        self._kept = {
-            name: Kept(
-                name,
-                one,
-                spread,
-                None if comm.size == 1 or _is_equal(one, apart) else self._comm,
-                replicas=apart,
-            )
-            for name, one in objects.items()
-        }
         self._restored: dict[str, State] | None = None
+        """The checkpoint, until it has been restored once more before the first batch."""
+        self._has_warmed_up = False
         self._side: list[TrackedLoader] = []
         """Loaders that are read side by side, the one that was asked first in front."""
         self._behind = 0
@@ -150,8 +128,6 @@ class Tracking:
         """Step size of the first model's last update."""
         self._counts_epochs = False
         """Whether the outermost loop is one over `epochs`."""
-        self._gathered = 0
-        """Batches or steps in a row that ended without an update."""
         self._saved: object = None
         """What `_place` was at the last save."""
         self._updated = False
@@ -165,31 +141,14 @@ class Tracking:
         except BaseException:
             self._held.close()
             raise
-        others = [one for one in objects.values() if hasattr(one, "param_groups")]
-        self._seen = WeakSet([*self._optimizers, *others])
-        """Optimizers that are saved, or were spoken of."""
+        others = [one for one in state.given.values() if hasattr(one, "param_groups")]
+        self._given_optimizers = WeakSet([*self._optimizers, *others])
+        self.omissions = Omissions(state, self.warnings)
+        self._held.callback(self.omissions.close)
         self._held.callback(register_optimizer_step_post_hook(self._after_update).remove)
         for loader in self.loaders.values():
             loader.follow(partial(self.between, loader))
             self._held.callback(loader.follow, None)
-
-    def _with_optimizers(
-        self, given: dict[str, Any], models: Sequence[Model | AttachedModel], comm: Communicator
-    ) -> dict[str, Any]:
-        """Collective. What is saved beside the models, by name, each with a `state_dict`."""
-        known = {id(one) for one in (*self._optimizers, *(model.given for model in models))}
-        objects = {name: one for name, one in given.items() if id(one) not in known}
-        for name, one in objects.items():
-            if isinstance(one, dict):
-                objects[name] = Entries(one)
-            elif isinstance(one, DataLoader):
-                objects[name] = GivenLoader(name, one, comm, self._random)
-        if missing := [n for n, one in objects.items() if not hasattr(one, "load_state_dict")]:
-            raise UsageError(
-                f"{', '.join(missing)}: no state_dict() and load_state_dict(); put numbers of your "
-                "own into a dictionary, and a loader into a DataLoader of torch"
-            )
-        return objects | {f"optimizer.{n}": model.optimizer for n, model in enumerate(models)}
 
     def count(self, end: int, *, stops: bool) -> Iterator[int]:
         """Collective. The numbers below `end` that are still to be done.
@@ -243,13 +202,14 @@ class Tracking:
             self._uneven.require_batch(loader)
         self._meet()
         if self._restored is not None:
-            # Once more: the script may have changed something on its way to this batch.
-            self._load(self._restored, self._kept.keys() - self.loaders.keys())
+            self._load(self._restored, at_batch=True)
             self._restored = None
             self.lines.discard_pending()  # the earlier attempt has recorded it
-        done = (loader is None or self._leads(loader)) and not self._gathers()
+        if self._updated and not self._has_warmed_up:
+            self._warm_up()
+        begins_step = loader is None or self._leads(loader)
         self._rounds += 1
-        code, saves = self._keeper.numbers(self._looks.late)
+        code, saves = self._keeper.numbers(self._looks.late, self._accumulation.update_s)
         said = Maxima(code, saves, time.monotonic() - self._began_s)
         heard = self._looks.look(self._rounds, said)
         self._watchdog.enter("the loop")
@@ -266,11 +226,11 @@ class Tracking:
         epoch = self._loops.first * self._counts_epochs, 0 if first is None else first.passes
         self.lines.step(self, self._last_lr, epoch, complete=loader is None or not loader.at_end)
         due = self._reason or self._keeper.saves.due(self.step)
-        if due and all(self._comm.allgather_json(done)):
+        if due and self._can_save(begins_step):
             if self._reason:
                 self._stop()
             self.lines.flush(self, self._last_lr)  # a resumed run does not record it again
-            self._keeper.saves.save(self.step, self._saved_parts())
+            self._save()
         self._keeper.journal.running(self)
 
     @property
@@ -317,15 +277,42 @@ class Tracking:
         self._watchdog.close()
         raise SystemExit(EXIT_STOPPED)
 
-    def _gathers(self) -> bool:
-        """Local. Whether gradients wait for an update, which a continued script would lack.
+    def _warm_up(self) -> None:
+        """After the first update, look for omissions and reserve the snapshot's memory. Local."""
+        self._has_warmed_up = True
+        self.omissions.after_first_update()
+        if self._keeper.saves.phase == "idle":
+            self._keeper.saves.reserve(self._state.large_parts())
 
-        Without `accumulate` a loop may also update by hand, and is waited for only so long.
+    def _can_save(self, begins_step: bool) -> bool:
+        """Return whether a resume could continue exactly from here, or time is up. Collective.
+
+        Args:
+            begins_step: Whether this rank's loop is about to begin a step.
         """
-        fresh = bool(self._models) and all(model.fresh for model in self._models)
-        self._gathered = self._gathered + 1 if fresh else 0
-        is_open = any(model.open for model in self._models)
-        return is_open or 0 < self._gathered <= _STANDS_STILL
+        accumulation, keeper = self._accumulation, self._keeper
+        accumulates = begins_step and accumulation.is_under_way()
+        is_urgent = accumulation.cannot_wait(self._reason, keeper.stop, keeper.saves.save_s)
+        told = self._comm.allgather_json([begins_step, accumulates, is_urgent])
+        begins, waits, urgent = zip(*told, strict=True)
+        if not all(begins) or (any(waits) and not any(urgent)):
+            return False
+        if any(waits) and self._reason:
+            self.warnings.warn(
+                "gradients",
+                f"the stop after step {self.step} could not wait for the next update. The "
+                "gradients that were accumulated since the last one are not saved, so the first "
+                "update after the resume lacks them",
+            )
+        elif any(waits):
+            self.warnings.warn(
+                "gradients",
+                "after every update the loop computes gradients for the next one, and checkpoints "
+                "do not hold these. Unless the loop discards them, call optimizer.step() after the "
+                "last backward pass of a step",
+            )
+        accumulation.note_save()
+        return True
 
     def _leads(self, loader: TrackedLoader) -> bool:
         """Local. Whether a round of the loop begins with this loader's batch.
@@ -356,21 +343,15 @@ class Tracking:
         self.end(code)
 
     def _after_update(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
-        """Hook of any optimizer's step. Say it once where a continued script would lack one."""
-        if optimizer in self._seen:
-            self._updated = True
-            self._watchdog.enter("the loop")
+        """Hook of any optimizer's step."""
+        if optimizer not in self._given_optimizers:
+            self.omissions.optimizer_stepped(optimizer, self.step)
+            return
+        self._updated = True
+        self._watchdog.enter("the loop")
+        self._accumulation.note_update(self.step)
         if optimizer in self._optimizers[:1]:
             self._lr = optimizer.param_groups[0].get("lr")
-        if optimizer in self._seen or not optimizer.state:
-            return
-        self._seen.add(optimizer)
-        held = {id(p) for model in self._models for p in model.given.parameters()}
-        if any(id(p) in held for group in optimizer.param_groups for p in group["params"]):
-            self._say(
-                f"an optimizer of the model, {type(optimizer).__name__}, is not saved, and what it "
-                "remembers is lost at a stop: sync.track(..., another=optimizer)"
-            )
 
     @property
     def step(self) -> int:
@@ -409,18 +390,15 @@ class Tracking:
         for loader in self.loaders.values():
             loader.warn = self.warnings.warn
         own = self._parts()  # also refuses at once what could not be saved later
-        checked = [f"model.{number}" for number in range(len(self._models))]
-        checked += [name for name, kept in self._kept.items() if kept.is_optimizer]
         may_recover = any(model.may_recover for model in self._models)
-        keeper.require_finite(own, checked, may_recover=may_recover)
+        keeper.require_finite(own, self._state.trained, may_recover=may_recover)
         if found := keeper.found:
             stored = restore.load_counters(found.path)
-            _require_same_names(found.path, stored, own)
-            if self._party:
-                expected = {name: kept.expected(stored[name]) for name, kept in self._kept.items()}
-                own |= self._placed(expected)
-            self._restored = keeper.restored(own) or {}
-            self._load_first(found.path, self._restored)
+            wanted = self._state.wanted(found.path, stored, own)
+            large = {*self._state.modules, *self._state.kept} - self.loaders.keys()
+            self._restored = keeper.restored(wanted, lazy=large)
+            self._setup.resume(stored["loop"].counters)
+            self._load(self._restored, at_batch=False)
             self._loops.load_state(self._restored["loop"])
             self._saved = self._place
             for one in self._optimizers:
@@ -433,7 +411,7 @@ class Tracking:
             if found:
                 keeper.journal.resume(self, found, "", ())
         every = RecordConfig().every_steps if self._replicas is None else EVERY
-        on_gpu = any(p.is_cuda for model in self._models for p in model.given.parameters())
+        on_gpu = self._state.gpu is not None
         self.lines = MetricLogger(
             comm,
             keeper.journal,
@@ -449,66 +427,26 @@ class Tracking:
         for loader in self.loaders.values():
             loader.end_left_pass()
             loader.in_use = loader.is_read and loader not in self._side
-        parts = {name: kept.state() for name, kept in self._kept.items()}
-        for number, model in enumerate(self._models):
-            parts |= model.states(str(number))
-        parts = self._placed(parts)
-        if (replicas := self._replicas) is not None:
-            of_rank = " ".join(map(str, replicas.of_rank))
-            parts["replicas"] = State(counters={"of_rank": of_rank})
-        return parts | {"random": self._random.state(), "loop": self._loops.state()}
-
-    def _placed(self, parts: dict[str, State]) -> dict[str, State]:
-        """Local. The same, with what differs between ranks."""
-        if self._party is not None:
-            for part in parts.values():
-                for name, placed in part.tensors.items():
-                    if placed.pieces and placed.resize == "keep":
-                        party, parties = self._party
-                        pieces = replace(placed.pieces, party=party, parties=parties)
-                        part.tensors[name] = replace(placed, pieces=pieces)
-        if self._replicas is not None:
-            parts = {name: self._replicas.each_its_own(part) for name, part in parts.items()}
+        loop = self._loops.state()
+        parts = self._state.parts() | {"random": self._random.state(), "loop": loop}
+        loop.counters |= self._setup.counters()
         return parts
 
-    def _load(self, parts: dict[str, State], names: Collection[str]) -> None:
-        """Local. The models, random numbers and objects of these names as they were."""
-        for name in names:
-            self._kept[name].load_state(parts[name])
-        for number, model in enumerate(self._models):
-            model.load_states(str(number), parts)
-        for optimizer in self._optimizers:  # only now do the parameters lie as they will
-            lay_like_parameters(optimizer)
+    def _load(self, parts: dict[str, State], *, at_batch: bool) -> None:
+        """Restore models, objects and random generators; see `ScriptState.load`. Collective."""
+        assert self._keeper.found is not None
+        counters = parts["loop"].counters
+        if at_batch and not counters.get("after_loop"):  # else the script has moved on since
+            self._setup.restore_requires_grad(counters)
+        self._state.load(self._keeper.found.path, parts, at_batch=at_batch)
         self._random.continue_from(parts["random"], self.samples)
 
-    def _load_first(self, checkpoint: Path, parts: dict[str, State]) -> None:
-        """Local. Everything as it was.
-
-        Raises:
-            ConfigError: the script has another model, optimizer or object than it had.
-        """
-        needed = [
-            [one.defaults.keys() & group.keys() for group in one.param_groups]
-            for one in self._optimizers
-        ]
-        try:
-            self._load(parts, self._kept)
-            for optimizer, settings in zip(self._optimizers, needed, strict=True):
-                for group, names in zip(optimizer.param_groups, settings, strict=True):
-                    if lacks := names - group.keys():
-                        raise KeyError(*sorted(lacks))
-        except (ConfigError, KeyError, RuntimeError, ValueError) as error:
-            raise ConfigError(
-                f"{checkpoint} does not fit this script: its model, optimizer or objects have "
-                "changed since. Begin another run: sync.track(out=...) or hpctrain run --out with "
-                "a new folder, or remove the old one"
-            ) from error
-
-    def _saved_parts(self) -> dict[str, State]:
-        """Local, on all ranks alike. What is about to be saved: all that is done up to here."""
+    def _save(self, *, after_loop: bool = False, reached: Reached | None = None) -> None:
+        """Start a save of all that is done up to here. Collective."""
         parts = self._parts()  # which ends passes that the loop has left
+        parts["loop"].counters["after_loop"] = after_loop
         self._saved, self._updated = self._place, False
-        return parts
+        self._keeper.save(reached or self, parts, self._state.expectations(parts))
 
     def finish(self) -> None:
         """Collective. Save at the end of a loop or of the script, unless the run was stopped.
@@ -522,9 +460,9 @@ class Tracking:
         self._watchdog.enter("the end of the loop")
         if self._replicas is None:  # a rank that asks for another batch would wait forever
             self._looks.look(self._rounds, Maxima(_LOOP_ENDED))
-        self._save_last()
+        self._save_last(after_loop=True)
 
-    def _save_last(self) -> None:
+    def _save_last(self, *, after_loop: bool = False) -> None:
         """Collective. What is done up to here is on disk when this returns."""
         self._watchdog.enter("checkpoint")
         if heard := self._message.wait_maxima():
@@ -536,35 +474,10 @@ class Tracking:
         moved = self._saved != self._place or (self._updated and not repeats)
         steps, moves = zip(*self._comm.allgather_json((self.step, moved)), strict=True)
         reached = Stand(max(steps), self.samples, self.epoch)  # replicas may differ by some steps
-        self._keeper.save_last(reached, self._saved_parts, stopped=True, moved=any(moves))
+        save = partial(self._save, after_loop=after_loop, reached=reached)
+        self._keeper.save_last(reached, save, stopped=True, moved=any(moves))
 
     def _say(self, text: str) -> None:
         if self._comm.rank == 0:
             say(text)
             log.info("%s", text)
-
-
-def _is_equal(kept: Any, replicas: bool) -> bool:
-    """Whether its state is the same on all ranks in any case, which may be replicas. Local."""
-    shared = isinstance(kept, TrackedLoader) and not isinstance(kept, GivenLoader)
-    return shared or (hasattr(kept, "param_groups") and not replicas)
-
-
-def _require_same_names(checkpoint: Path, stored: dict[str, State], own: dict[str, State]) -> None:
-    """Refuse a checkpoint of other objects. Local.
-
-    Raises:
-        ConfigError: names what differs.
-    """
-    if stored.keys() != own.keys():
-        missing, surplus = sorted(own.keys() - stored.keys()), sorted(stored.keys() - own.keys())
-        raise ConfigError(
-            f"{checkpoint}: lacks {missing or 'nothing'}, and has besides {surplus or 'nothing'}. "
-            "Give sync.track the objects that the run was started with, or another folder"
-        )
-
-
-def party_of(comm: Communicator, part: Any) -> tuple[int, int]:
-    """Collective. To which copy of a spread model this rank's part belongs, and their number."""
-    told = comm.allgather_json(slot_of(part))
-    return told[: comm.rank].count(told[comm.rank]), max(map(told.count, told))

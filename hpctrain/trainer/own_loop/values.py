@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Callable, Iterable
 from numbers import Number
 from typing import Any
@@ -14,13 +13,13 @@ from torch import Tensor
 
 from hpctrain.errors import UsageError
 from hpctrain.models.layout import lay_like_parameters
-from hpctrain.trainer.own_loop.nested import pack, unpack
+from hpctrain.models.packing import pack, unpack
 from hpctrain.trainer.own_loop.together import each
 from hpctrain.transport.communicator import Communicator
 
 
 def from_root(comm: Communicator, value: Any, what: str, root: int = 0) -> Any:
-    """Collective. Rank `root`'s value, on every rank; see `nested.pack` for what it may be.
+    """Collective. Rank `root`'s value, on every rank; see `packing.pack` for what it may be.
 
     Tensors arrive in the host's memory. On `root` the value itself is returned.
 
@@ -122,18 +121,6 @@ def fingerprint(tensors: Iterable[Tensor], text: str = "") -> bytes:
         digest.update(f"{host.dtype}{tuple(host.shape)}".encode())
         digest.update(host.reshape(-1).view(torch.uint8).numpy().data)
     return digest.digest()
-
-
-def checksum(tensors: Iterable[Tensor]) -> bytes:
-    """Sums of the tensors' bits, taken as whole numbers: one pass over the memory. Local."""
-    sums = []
-    for tensor in tensors:
-        whole = torch.int32 if tensor.element_size() % 4 == 0 else torch.uint8
-        bits = tensor.detach().resolve_conj().resolve_neg().reshape(-1).view(whole)
-        # On the host torch would first copy them all to int64.
-        total = bits.numpy().sum(dtype=np.int64) if bits.is_cpu else bits.sum(dtype=torch.int64)
-        sums.append(int(total))
-    return json.dumps(sums).encode()
 
 
 def same_optimizer(comm: Communicator, optimizer: torch.optim.Optimizer, root: int = 0) -> None:

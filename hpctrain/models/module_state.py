@@ -1,0 +1,279 @@
+"""A module's part of a checkpoint: parameters, buffers and all else that `state_dict()` holds.
+
+Every entry point saves and restores modules through `module_state` and `load_module_state`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from hpctrain.errors import ConfigError, UsageError
+from hpctrain.models.packing import pack, unpack
+from hpctrain.models.spread import is_spread, local_part, part_of, uses_fsdp1
+from hpctrain.state import EXTRA, Placed, State, plain_name
+
+FSDP1 = "fsdp1"
+"""The counter that marks a model whose parameters are the flat shards of FSDP1."""
+UNSAVED = "unsaved"
+"""The counter that says which entries of `state_dict()` could not be stored, and why."""
+
+_CHECKPOINT_WRAPPER = "_checkpoint_wrapped_module."
+
+
+class _Contents:
+    """Sorts the entries of a module's `state_dict()` into live tensors and the rest. Local.
+
+    Attributes:
+        entries: What `state_dict()` returned. Empty with FSDP1, whose `state_dict()` would gather
+            the whole model on every rank.
+        tensors: The module's own tensors by "param.NAME" and "buffer.NAME". These are all
+            parameters, and the buffers that are persistent.
+        aliases: For each key of `entries` that is such a tensor, its name in `tensors`.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.is_fsdp1 = uses_fsdp1(module)
+        # First, because its hooks make FSDP2 register the shards again after an evaluation.
+        self.entries: dict[str, Any] = {} if self.is_fsdp1 else module.state_dict()
+        live: dict[str, Tensor] = {
+            f"param.{plain_name(n)}": p for n, p in module.named_parameters()
+        }
+        live |= {f"buffer.{plain_name(n)}": buffer for n, buffer in module.named_buffers()}
+        by_memory = {_memory(tensor): name for name, tensor in reversed(live.items())}
+        self.aliases: dict[str, str] = {}
+        for key, value in self.entries.items():
+            if isinstance(value, Tensor):
+                memory = _memory(value)
+                named = (f"{kind}.{plain_name(key)}" for kind in ("param", "buffer"))
+                same = (name for name in named if name in live and _memory(live[name]) == memory)
+                if name := next(same, by_memory.get(memory)):
+                    self.aliases[key] = name
+        saved = set(self.aliases.values()) | (_persistent(module) if self.is_fsdp1 else set())
+        self.tensors = {n: t for n, t in live.items() if n.startswith("param.") or n in saved}
+
+
+def plain_state(module: nn.Module) -> dict[str, Any]:
+    """Return `state_dict(keep_vars=True)` with the names of the unwrapped module. Local."""
+    return {plain_name(name): value for name, value in module.state_dict(keep_vars=True).items()}
+
+
+def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers that `state_dict()` holds, such as running statistics, by name. Local."""
+    tensors = _Contents(module).tensors.items()
+    return {n.removeprefix("buffer."): t for n, t in tensors if n.startswith("buffer.")}
+
+
+def module_state(module: nn.Module) -> State:
+    """Return a module's state; the tensors alias its memory. Local.
+
+    - "param.NAME", frozen ones too, is replicated. Of a DTensor it is this rank's shard, and the
+      counter "shape.NAME" is the full shape.
+    - "buffer.NAME" is per rank if it is floating or a single integer, since it holds statistics of
+      the rank's samples; another world size takes the mean. Tables of integers are replicated.
+    - The counter "tied.NAME" is the first name of a tensor that `state_dict()` has under another.
+    - The counter "extra" and the tensors "extra.N" hold all other entries, such as extra state and
+      what hooks add.
+
+    complex128 is stored as pairs of float64, because safetensors has no such type.
+    """
+    contents, state = _Contents(module), State()
+    for name, tensor in contents.tensors.items():
+        if is_lazy(tensor):
+            continue
+        kind, _, plain = name.partition(".")
+        if is_spread(tensor):
+            state.tensors[name] = part_of(tensor)
+            state.counters[f"shape.{plain}"] = " ".join(map(str, tensor.shape))
+            continue
+        value = _storable(tensor.detach())
+        is_statistic = value.is_floating_point() or (not value.dim() and value.dtype != torch.bool)
+        per_rank = kind == "buffer" and is_statistic
+        state.tensors[name] = Placed(value, "per_rank", "mean") if per_rank else Placed(value)
+    for key, name in contents.aliases.items():
+        if plain_name(key) != (first := name.partition(".")[2]):
+            state.counters[f"tied.{plain_name(key)}"] = first
+    if contents.is_fsdp1:
+        state.counters[FSDP1] = True
+    _add_extra(state, _extra_entries(module, contents))
+    return state
+
+
+def load_module_state(module: nn.Module, state: State) -> None:
+    """Restore a module in place, through its `load_state_dict()` and hooks. Local.
+
+    Raises:
+        ConfigError: The names or shapes in the state are not this model's.
+    """
+    stored = _stored_tensors(module, state)
+    _create_late_buffers(module, stored)
+    contents = _Contents(module)
+    _require_same_names(module, contents.tensors, stored)
+    # Loading the module's own tensors into itself runs its hooks without a second copy of it.
+    resized = _copy_values(contents.tensors, stored)
+    entries, extra = contents.entries, stored_extra(state, _extra_entries(module, contents))
+    for key, name in contents.aliases.items():
+        if name in resized:  # as in quantization observers and lazy modules
+            entries[key] = stored[name].tensor
+    if contents.is_fsdp1:
+        for name, part in _with_extra_state(module).items():
+            if name in extra:
+                part.set_extra_state(extra[name])
+    else:
+        keys = {plain_name(key): key for key in entries}
+        entries.update({keys.get(name, name): value for name, value in extra.items()})
+        _load_entries(module, entries, contents.tensors, {n: stored[n] for n in resized})
+    if extra or resized:  # a hook may have loaded rounded copies of the parameters
+        tensors = _Contents(module).tensors
+        if unfit := _copy_values(tensors, stored):
+            raise _other_shape(unfit[0], tensors[unfit[0]], stored[unfit[0]])
+
+
+def stored_extra(state: State, current: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the entries of `state_dict()` that are neither parameters nor buffers. Local.
+
+    Args:
+        state: As `module_state` gave it.
+        current: The module's present entries, into which objects are restored in place. Without
+            them, objects are left as placeholders.
+    """
+    if EXTRA not in state.counters:
+        return {}
+    stored = state.below(EXTRA).tensors
+    tensors = [stored[str(index)].tensor for index in range(len(stored))]
+    if current is None:
+        return dict(unpack(str(state.counters[EXTRA]), tensors))
+    _, live = pack(dict(current), "", objects=True, skipped=[])
+    if len(live) == len(tensors):
+        tensors = [tensor.to(like.device) for tensor, like in zip(tensors, live, strict=True)]
+    extra: dict[str, Any] = unpack(str(state.counters[EXTRA]), tensors, current)
+    return extra
+
+
+def _memory(tensor: Tensor) -> object:
+    """Identify the entries that a tensor views; `state_dict()` returns detached tensors."""
+    if is_lazy(tensor) or tensor.layout != torch.strided:
+        return id(tensor)
+    local = local_part(tensor)
+    return local.device, local.data_ptr(), local.dtype, local.shape, local.stride()
+
+
+def _persistent(module: nn.Module) -> set[str]:
+    return {
+        f"buffer.{plain_name(f'{path}.{name}'.removeprefix('.'))}"
+        for path, part in module.named_modules()
+        for name in part._buffers.keys() - part._non_persistent_buffers_set
+    }
+
+
+def _with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
+    return {
+        f"{path}._extra_state": part
+        for path, part in module.named_modules()
+        if type(part).get_extra_state is not nn.Module.get_extra_state
+    }
+
+
+def _extra_entries(module: nn.Module, contents: _Contents) -> dict[str, Any]:
+    if contents.is_fsdp1:
+        return {name: part.get_extra_state() for name, part in _with_extra_state(module).items()}
+    return {plain_name(k): v for k, v in contents.entries.items() if k not in contents.aliases}
+
+
+def _add_extra(state: State, extra: dict[str, Any]) -> None:
+    if not extra:
+        return
+    skipped: list[UsageError] = []
+    state.counters[EXTRA], tensors = pack(extra, "state_dict()", objects=True, skipped=skipped)
+    state.tensors |= {f"{EXTRA}.{index}": Placed(tensor) for index, tensor in enumerate(tensors)}
+    if skipped:
+        state.counters[UNSAVED] = str(skipped[0])
+
+
+def _stored_tensors(module: nn.Module, state: State) -> dict[str, Placed]:
+    """Select parameters and buffers. Release 0.2.0 kept DDP's prefix below torch.compile."""
+    stored = {n: one for n, one in state.tensors.items() if n.startswith(("param.", "buffer."))}
+    if not hasattr(module, "module") and all(n.split(".")[1] == "module" for n in stored):
+        return {name.replace(".module.", ".", 1): one for name, one in stored.items()}
+    return stored
+
+
+def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> None:
+    """Create the buffers that are None or empty until the first forward pass fills them."""
+    for path, part in module.named_modules():
+        for name, buffer in part._buffers.items():
+            saved = stored.get(f"buffer.{plain_name(f'{path}.{name}'.removeprefix('.'))}")
+            if saved is None or is_lazy(buffer):
+                continue
+            if buffer is None or (not buffer.numel() and buffer.shape != saved.shape):
+                like = next(module.parameters(), None) if buffer is None else buffer
+                setattr(part, name, saved.tensor.to("cpu" if like is None else like.device))
+
+
+def _require_same_names(
+    module: nn.Module, live: Mapping[str, Tensor], stored: Mapping[str, Placed]
+) -> None:
+    # Release 0.2.0 did not save the buffers inside activation checkpointing's wrapper.
+    optional = {
+        f"buffer.{plain_name(n)}" for n, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in n
+    }
+    optional |= {name for name, tensor in live.items() if is_lazy(tensor)}
+    missing = sorted(live.keys() - stored.keys() - optional)
+    surplus = sorted(stored.keys() - live.keys())
+    if missing or surplus:
+        raise ConfigError(
+            f"the stored state is not this model's: missing {missing[:3]}, surplus {surplus[:3]}. "
+            "Resume with the model that the run was started with."
+        )
+
+
+@torch.no_grad()
+def _copy_values(live: Mapping[str, Tensor], stored: Mapping[str, Placed]) -> list[str]:
+    """Copy the stored values one tensor at a time, and return the names whose shape differs."""
+    resized = []
+    for name, tensor in live.items():
+        if name not in stored:
+            continue
+        if is_spread(tensor):
+            local = local_part(tensor)
+            local.copy_(stored[name].tensor.view_as(local))
+        elif is_lazy(tensor) or _storable(tensor).shape != stored[name].shape:
+            resized.append(name)
+        else:
+            _storable(tensor.detach()).copy_(stored[name].tensor)
+    return resized
+
+
+def _load_entries(
+    module: nn.Module,
+    entries: dict[str, Any],
+    live: Mapping[str, Tensor],
+    resized: Mapping[str, Placed],
+) -> None:
+    # Not strict: a `state_dict()` that leaves out frozen parameters would fail its own load.
+    options: dict[str, Any] = {"strict": False}
+    if "strict" not in inspect.signature(module.load_state_dict).parameters:
+        options = {}
+    try:
+        module.load_state_dict(entries, **options)
+    except RuntimeError as error:
+        for name, placed in resized.items():
+            if not is_lazy(live[name]) and live[name].shape != placed.shape:
+                raise _other_shape(name, live[name], placed) from error
+        raise
+
+
+def _other_shape(name: str, live: Tensor, stored: Placed) -> ConfigError:
+    return ConfigError(
+        f"{name} has shape {tuple(stored.shape)} in the stored state and {tuple(live.shape)} in "
+        "the model. Resume with the model and the data that the run was started with."
+    )
+
+
+def _storable(tensor: Tensor) -> Tensor:
+    return torch.view_as_real(tensor) if tensor.dtype == torch.complex128 else tensor

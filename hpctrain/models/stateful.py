@@ -1,0 +1,89 @@
+"""Reads and restores the state of objects: by `state_dict()`, or of a few kinds that lack one."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from argparse import Namespace
+from enum import Enum
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import distributed as dist
+
+_SETTINGS = (torch.dtype, torch.device, torch.qscheme, PurePath)
+_DDP_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks."
+
+
+def is_reference(value: Any) -> bool:
+    """Return whether a value in a `state_dict()` is part of the script, not its state. Local."""
+    if isinstance(value, (torch.optim.Optimizer, *_SETTINGS)):
+        return True
+    if dist.is_available() and isinstance(value, dist.ProcessGroup):
+        return True
+    return callable(value) and not hasattr(value, "state_dict")
+
+
+def state_of(value: Any) -> Any:
+    """Return an object's state, or None if its kind is unknown. Local.
+
+    Known are objects with `state_dict()`, random generators of torch, NumPy and Python,
+    dataclasses, namespaces, named tuples, enumerations, and the states of torch's DDP hooks.
+    """
+    if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
+        return value.state_dict()
+    if isinstance(value, torch.Generator):
+        return value.get_state()
+    if isinstance(value, np.random.Generator):
+        return _with_lists(value.bit_generator.state)
+    if isinstance(value, np.random.RandomState):
+        return _with_lists(value.get_state(legacy=False))
+    if isinstance(value, random.Random):
+        return value.getstate()
+    if isinstance(value, Enum):
+        return value.name
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return tuple(value)
+    has_fields = dataclasses.is_dataclass(value) or isinstance(value, (Namespace, SimpleNamespace))
+    if has_fields or type(value).__module__.startswith(_DDP_HOOKS):
+        return attributes_of(value)
+    return None
+
+
+def restored(value: Any, state: Any) -> Any:
+    """Restore what `state_of` gave, in place where the object is mutable, and return it. Local."""
+    if hasattr(value, "load_state_dict"):
+        value.load_state_dict(state)
+    elif isinstance(value, torch.Generator):
+        value.set_state(state.cpu())
+    elif isinstance(value, np.random.Generator):
+        value.bit_generator.state = state
+    elif isinstance(value, np.random.RandomState):
+        value.set_state(state)
+    elif isinstance(value, random.Random):
+        value.setstate(state)
+    elif isinstance(value, Enum):
+        return type(value)[state]
+    elif isinstance(value, tuple):
+        return type(value)(*state)
+    else:
+        for name, attribute in state.items():
+            object.__setattr__(value, name, attribute)  # also of a frozen dataclass
+    return value
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return an object's instance attributes, from its `__dict__` and its slots. Local."""
+    slots = [name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ())]
+    names = [*getattr(value, "__dict__", ()), *(n for n in slots if not n.startswith("__"))]
+    return {name: getattr(value, name) for name in names if hasattr(value, name)}
+
+
+def _with_lists(state: Any) -> Any:
+    """NumPy's generators hold arrays of unsigned integers, which torch barely supports."""
+    if isinstance(state, dict):
+        return {name: _with_lists(value) for name, value in state.items()}
+    return state.tolist() if isinstance(state, np.ndarray) else state

@@ -1,0 +1,103 @@
+"""Reads the files of a verified checkpoint, one tensor at a time."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from hpctrain.errors import DataError, require_format
+from hpctrain.runs.checkpoint.manifest import EXTENDED, REPLICATED, STATE, VERSION, rank_name
+from hpctrain.state import Pieces, Placed
+
+
+class Stored(Placed):
+    """A tensor that stays in its file: each use of `tensor` reads it into new host memory.
+
+    A resume that copies one tensor after the other thus never holds the whole checkpoint.
+    """
+
+    is_read_anew = True
+    _read: Callable[[], torch.Tensor]
+    _shape: torch.Size
+
+    def __init__(
+        self, read: Callable[[], torch.Tensor], entry: dict[str, Any], pieces: Pieces | None
+    ) -> None:
+        fields = {name: entry.get(name) for name in ("placement", "resize", "owner")}
+        vars(self).update(fields, pieces=pieces, _read=read, _shape=torch.Size(entry["shape"]))
+
+    @property
+    def tensor(self) -> torch.Tensor:
+        """The values, read from the file. Local."""
+        return self._read()
+
+    @property
+    def shape(self) -> torch.Size:
+        return self._shape
+
+
+class Files:
+    """The files of one checkpoint; each table is parsed when it is first needed. Local.
+
+    Args:
+        folder: The checkpoint.
+        lazy: The parts whose tensors `placed` returns as `Stored`.
+    """
+
+    def __init__(self, folder: Path, lazy: Collection[str] = ()) -> None:
+        self.folder, self._lazy = folder, frozenset(lazy)
+        self._tables: dict[int, dict[str, Any]] = {}
+        self._headers: dict[str, tuple[int, dict[str, Any]]] = {}
+
+    def table(self, rank: int) -> dict[str, Any]:
+        """Return the entries of the tensors that a rank wrote, by "part/name"."""
+        if rank not in self._tables:
+            self._tables[rank] = read_json(self.folder / f"{rank_name(rank)}.json")["tensors"]
+        return self._tables[rank]
+
+    def read(self, rank: int, key: str) -> torch.Tensor:
+        """Read a tensor that a rank wrote for itself."""
+        return self._read(rank, key, self.table(rank)[key])
+
+    def placed(
+        self, rank: int | None, key: str, entry: dict[str, Any], pieces: Pieces | None = None
+    ) -> Placed:
+        """Return a tensor of a rank's file, or with None a replicated one, with its placement."""
+        read = partial(self._read, rank, key, entry)
+        if key.partition("/")[0] in self._lazy:
+            return Stored(read, entry, pieces)
+        return Placed(read(), entry["placement"], entry["resize"], pieces, entry.get("owner"))
+
+    def _read(self, rank: int | None, key: str, entry: dict[str, Any]) -> torch.Tensor:
+        # Not `safe_open`, which maps the file: its pages would count as this process's memory, and
+        # reading one after the checkpoint has been deleted on NFS ends the process.
+        name = REPLICATED if rank is None else f"{rank_name(rank)}.safetensors"
+        with open(self.folder / name, "rb") as file:
+            if name not in self._headers:
+                length = int.from_bytes(file.read(8), "little")
+                self._headers[name] = 8 + length, json.loads(file.read(length))
+            data_start, header = self._headers[name]
+            start, end = header[key]["data_offsets"]
+            dtype = getattr(torch, entry["dtype"])
+            tensor = torch.empty(header[key]["shape"], dtype=dtype, device="cpu")
+            raw = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
+            file.seek(data_start + start)
+            if not file.readinto(raw.data) == end - start == tensor.nbytes:
+                raise DataError(f"{self.folder / name}: {key} is truncated or has another type")
+        return tensor
+
+
+def read_json(path: Path) -> dict[str, Any]:
+    """Read `state.json` or a rank's table. Local.
+
+    Raises:
+        NewerFormat: A newer hpctrain wrote it.
+    """
+    content: dict[str, Any] = json.loads(path.read_bytes())
+    require_format(content.get("format"), EXTENDED if path.name == STATE else VERSION, path)
+    return content
