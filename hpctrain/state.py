@@ -34,6 +34,8 @@ Counter = int | float | str | bool | None
 
 CHANNELS_LAST = "channels_last."
 """In front of a weight's name, a counter of its model: so it lies in all flat vectors."""
+CONTENT = "content"
+"""The counter with an object's packed `state_dict()`; its tensors are named by their index."""
 EXTRA = "extra"
 """The counter, and the prefix of the tensors, for what a module's `state_dict()` holds beside its
 parameters and buffers, and for an optimizer's parameters that belong to no saved module."""

@@ -327,6 +327,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         "synchronize": gpu.wait,
         "Stream": lambda *_: FakeStream(gpu),
         "Event": lambda **_: FakeStream(gpu),
+        "device": lambda _: contextlib.nullcontext(),
         "stream": lambda _: contextlib.nullcontext(),
         "current_stream": lambda *_: FakeStream(gpu),
         "get_rng_state": lambda *_: torch.zeros(16, dtype=torch.uint8),

@@ -92,6 +92,11 @@ def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
     return _resolved(value, current) if deferred and current is not None else value
 
 
+def count_objects(text: str) -> int:
+    """Return how many objects a packed text holds, for which `unpack` needs `current`. Local."""
+    return text.count('{"object": ')  # quotes inside strings are escaped
+
+
 def spread_shapes(text: str) -> dict[int, tuple[int, ...]]:
     """Return the full shapes of the DTensors in a packed text, by their index. Local."""
     found: dict[int, tuple[int, ...]] = {}

@@ -6,7 +6,6 @@ import dataclasses
 import random
 from argparse import Namespace
 from enum import Enum
-from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,7 +13,7 @@ import numpy as np
 import torch
 from torch import distributed as dist
 
-_SETTINGS = (torch.dtype, torch.device, torch.qscheme, PurePath)
+_SETTINGS = (torch.dtype, torch.device, torch.qscheme)
 _DDP_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks."
 
 

@@ -12,6 +12,7 @@ from torch import nn
 from hpctrain import attach, reconcile, track
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, Topk
+from hpctrain.models.module_state import module_state
 from hpctrain.runs.checkpoint.manifest import latest
 from hpctrain.runs.checkpoint.restore import load_model
 from hpctrain.sync import Average, Leader
@@ -430,3 +431,15 @@ def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
         taken, found = on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 9)
     assert taken == [6, 7, 8]
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
+
+
+def test_tensor_parallelism_below_fully_shard_is_refused(mesh):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+
+    both = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
+    layer = parallelize_module(nn.Linear(4, 8), both["tensor"], ColwiseParallel())
+    fully_shard(layer, mesh=both["data"])
+    with pytest.raises(UsageError, match="cut along several dimensions"):
+        module_state(layer)

@@ -358,7 +358,9 @@ def test_other_objects_are_refused(tmp_path):
             sync.track(out=tmp_path / "new", **objects)
             raise AssertionError("track took it")
 
-    run_threads(1, rank_program)
+    run_threads(1, lambda comm: rank_program(comm, mean=nn.Linear(1, 1)))
+    with pytest.raises(RankError, match=r"has besides \['mean'\]"):
+        run_threads(1, rank_program)
     with pytest.raises(RankError, match=r"lacks \['ema'\]") as caught:
         run_threads(1, lambda comm: rank_program(comm, ema=nn.Linear(1, 1)))
     assert isinstance(caught.value.__cause__, ConfigError)

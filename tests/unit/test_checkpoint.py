@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import json
 import os
 import pickle
@@ -18,7 +19,7 @@ from safetensors import SafetensorError
 
 from hpctrain.errors import DataError, WriteError
 from hpctrain.runs.checkpoint import checkpointer as checkpoint
-from hpctrain.runs.checkpoint import manifest, restore, snapshot
+from hpctrain.runs.checkpoint import manifest, snapshot
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.checkpoint.restore import load
 from hpctrain.runs.checkpoint.snapshot import SnapshotMemory, decode, encode
@@ -232,12 +233,15 @@ def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
 
     assert all(ranks.run(save))
     opened = []
-    for name in ("_content", "safe_open"):
-        real = getattr(restore, name)
-        monkeypatch.setattr(
-            restore, name, lambda path, real=real, **k: opened.append(path.name) or real(path, **k)
-        )
-    found = load(manifest.latest(tmp_path).path, 2, 4, parts(2))["p"].tensors
+    path, real = manifest.latest(tmp_path).path, io.open
+
+    def noting(file, *args, **kwargs):
+        opened.append(Path(file).name)
+        return real(file, *args, **kwargs)
+
+    monkeypatch.setattr("builtins.open", noting)
+    monkeypatch.setattr(Path, "open", noting)
+    found = load(path, 2, 4, parts(2))["p"].tensors
     assert found["two"].tensor.tolist() == [2.0, 2.0]
     assert sorted(opened) == ["rank-00002.json", "rank-00002.safetensors", "state.json"]
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import weakref
 from collections.abc import Callable, Collection
 from functools import partial
+from io import BufferedReader
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +44,7 @@ class Stored(Placed):
 
 
 class Files:
-    """The files of one checkpoint; each table is parsed when it is first needed. Local.
+    """The files of one checkpoint; each is opened once, when it is first needed. Local.
 
     Args:
         folder: The checkpoint.
@@ -52,7 +54,7 @@ class Files:
     def __init__(self, folder: Path, lazy: Collection[str] = ()) -> None:
         self.folder, self._lazy = folder, frozenset(lazy)
         self._tables: dict[int, dict[str, Any]] = {}
-        self._headers: dict[str, tuple[int, dict[str, Any]]] = {}
+        self._opened: dict[str, tuple[BufferedReader, int, dict[str, Any]]] = {}
 
     def table(self, rank: int) -> dict[str, Any]:
         """Return the entries of the tensors that a rank wrote, by "part/name"."""
@@ -77,18 +79,19 @@ class Files:
         # Not `safe_open`, which maps the file: its pages would count as this process's memory, and
         # reading one after the checkpoint has been deleted on NFS ends the process.
         name = REPLICATED if rank is None else f"{rank_name(rank)}.safetensors"
-        with open(self.folder / name, "rb") as file:
-            if name not in self._headers:
-                length = int.from_bytes(file.read(8), "little")
-                self._headers[name] = 8 + length, json.loads(file.read(length))
-            data_start, header = self._headers[name]
-            start, end = header[key]["data_offsets"]
-            dtype = getattr(torch, entry["dtype"])
-            tensor = torch.empty(header[key]["shape"], dtype=dtype, device="cpu")
-            raw = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
-            file.seek(data_start + start)
-            if not file.readinto(raw.data) == end - start == tensor.nbytes:
-                raise DataError(f"{self.folder / name}: {key} is truncated or has another type")
+        if name not in self._opened:
+            file = open(self.folder / name, "rb")  # noqa: SIM115 (it stays open for later reads)
+            weakref.finalize(self, file.close)
+            length = int.from_bytes(file.read(8), "little")
+            self._opened[name] = file, 8 + length, json.loads(file.read(length))
+        file, data_start, header = self._opened[name]
+        start, end = header[key]["data_offsets"]
+        dtype = getattr(torch, entry["dtype"])
+        tensor = torch.empty(header[key]["shape"], dtype=dtype, device="cpu")
+        raw = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
+        file.seek(data_start + start)
+        if not file.readinto(raw.data) == end - start == tensor.nbytes:
+            raise DataError(f"{self.folder / name}: {key} is truncated or has another type")
         return tensor
 
 

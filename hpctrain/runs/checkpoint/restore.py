@@ -16,6 +16,7 @@ from hpctrain.runs.checkpoint.manifest import STATE
 from hpctrain.runs.checkpoint.snapshot import decode
 from hpctrain.runs.waiting import told
 from hpctrain.state import (
+    CONTENT,
     EXTRA,
     OWN,
     OWN_LAYOUT,
@@ -104,7 +105,7 @@ def _with_own(state: State) -> State:
         content = json.loads(layout.tensor.numpy().tobytes())
         counters, names = content["counters"], set(content["tensors"])
     elif text := own.pop("text", None):  # as releases up to 0.2.0 wrote it
-        counters, names = {"content": text.tensor.numpy().tobytes().decode()}, ()
+        counters, names = {CONTENT: text.tensor.numpy().tobytes().decode()}, ()
     kept = {n: one for n, one in tensors.items() if n in names or one.placement != "replicated"}
     return State(kept | own, counters)
 
@@ -176,14 +177,16 @@ def load_model(folder: Path) -> State:
 
 
 def _with_plain_names(state: State) -> State:
-    """Release 0.1.0 kept the names that torch.compile gives the tensors of a module it wraps."""
-    return State(
-        {plain_name(name): placed for name, placed in state.tensors.items()},
-        {
-            plain_name(name): plain_name(str(value)) if name.startswith("tied.") else value
-            for name, value in state.counters.items()
-        },
-    )
+    """Earlier releases kept the names that wrappers such as torch.compile give to tensors.
+
+    The keys inside a packed `state_dict()` stay, since `load_state_dict()` expects them.
+    """
+    packed = (CONTENT, EXTRA)
+    counters = {
+        plain_name(name): plain_name(value) if type(value) is str and name not in packed else value
+        for name, value in state.counters.items()
+    }
+    return State({plain_name(name): placed for name, placed in state.tensors.items()}, counters)
 
 
 def _replicated(files: Files, part: str, content: dict[str, Any], same_size: bool) -> State:

@@ -41,6 +41,11 @@ class Accumulation:
         """How long an accumulation takes; the shorter of two, since one may hold an evaluation."""
         return min(self._intervals_s)
 
+    @property
+    def is_endless(self) -> bool:
+        """Whether no update has left the loop without gradients since the save came due."""
+        return self._waited_updates >= _MOST_UPDATES
+
     def note_update(self, step: int) -> None:
         """Record that an optimizer has stepped in this step of the loop."""
         self._has_updated = True
@@ -80,7 +85,7 @@ class Accumulation:
         waited_s = 0.0 if self._stop_since_s is None else time.monotonic() - self._stop_since_s
         is_late = reason and request.is_last_chance(save_s)
         is_impatient = reason in PATIENCE_S and waited_s >= PATIENCE_S[reason]
-        return bool(is_late or is_impatient or self._waited_updates >= _MOST_UPDATES)
+        return bool(is_late or is_impatient or self.is_endless)
 
     def note_save(self) -> None:
         """Record that the save has been made."""

@@ -9,14 +9,11 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.models import stateful
-from hpctrain.models.module_state import load_module_state, module_state
-from hpctrain.models.packing import pack, spread_shapes, unpack
+from hpctrain.models.module_state import UNSAVED, load_module_state, module_state
+from hpctrain.models.packing import count_objects, pack, spread_shapes, unpack
 from hpctrain.models.spread import is_spread, part_of, spread_like
-from hpctrain.state import Placed, State
+from hpctrain.state import CONTENT, Placed, State
 from hpctrain.trainer.own_loop.values import give_state
-
-CONTENT = "content"
-"""The counter with the packed `state_dict()`; its tensors are named by their index."""
 
 
 class Entries:
@@ -72,6 +69,8 @@ class Kept:
         self._like = {tuple(parameter.shape): parameter for parameter in spread}
         self._overwrites = False
         """Whether a restore may overwrite the tensors that the object holds now."""
+        self._first_objects: int | None = None
+        """How many objects its state held when `track` was called."""
 
     def state(self) -> State:
         """Return numbers and text as one JSON counter, with the tensors beside it."""
@@ -83,6 +82,13 @@ class Kept:
         state = State(placed, {CONTENT: text})
         if on_gpu := [str(at) for at, tensor in enumerate(tensors) if tensor.is_cuda]:
             state.counters["on_gpu"] = " ".join(on_gpu)
+        objects = count_objects(text)
+        self._first_objects = objects if self._first_objects is None else self._first_objects
+        if objects > self._first_objects:
+            state.counters[UNSAVED] = (
+                "it holds an object that did not exist when track was called, and a resume cannot "
+                "create it. Create it before, or keep its state_dict() in its place"
+            )
         return state
 
     def state_dict(self) -> Any:

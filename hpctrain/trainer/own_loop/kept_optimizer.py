@@ -128,6 +128,11 @@ def _local_state(optimizer: Any) -> Any:
 
 
 def _load_local_state(optimizer: Any, state: Any) -> None:
+    groups = state.get("param_groups") if isinstance(state, dict) else None
+    if groups and all("params" in group for group in groups):
+        before, now = ([len(g["params"]) for g in one] for one in (groups, optimizer.param_groups))
+        if before != now:
+            raise ConfigError(f"its groups had {before} parameters, and have {now}")
     if _is_zero(optimizer):
         for group, settings in zip(optimizer.param_groups, state["param_groups"], strict=True):
             group.update(settings)

@@ -73,7 +73,7 @@ class ScriptSetup:
                     "changed",
                     f"{name} is set up differently than in the run's first job: "
                     f"{'; '.join(differences[:_MOST_SHOWN])}{f'; and {more} more' * (more > 0)}. "
-                    "The checkpoint's values replace the script's. To train with the new ones, "
+                    "The checkpoint's settings replace the script's. To train with the new ones, "
                     "set them inside the loop or begin another run",
                 )
         self._settings |= first
@@ -98,7 +98,9 @@ def _settings(state: ScriptState) -> Settings:
         values: Any = None
         if isinstance(kept, KeptOptimizer):
             name = name if name in state.given else name.removesuffix(".0")
-            values = {"param_groups": [_as_created(g) for g in kept.kept.param_groups]}
+            kinds = ", ".join(type(member).__name__ for member in kept.members)
+            groups = [_as_created(group) for group in kept.kept.param_groups]
+            values = {"class": kinds, "param_groups": groups}
         elif any(hasattr(kept.kept, link) for link in ("optimizer", "optimizers")):
             name, values = f"{name} ({type(kept.kept).__name__})", kept.state_dict()
         if values is not None:

@@ -297,7 +297,7 @@ class Tracking:
         begins, waits, urgent = zip(*told, strict=True)
         if not all(begins) or (any(waits) and not any(urgent)):
             return False
-        if any(waits) and self._reason:
+        if any(waits) and self._reason and not accumulation.is_endless:
             self.warnings.warn(
                 "gradients",
                 f"the stop after step {self.step} could not wait for the next update. The "
