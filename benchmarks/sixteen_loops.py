@@ -5,9 +5,9 @@
 Ranks are threads. Each loop of `benchmarks/loops` runs on each number of ranks as a whole, and once
 more in two parts: it is stopped in the middle and started again. A cell of the table is good where
 all ranks end with equal weights, the parts have the losses of the whole and end with its bits, and
-the run folder has a record. For `dense` it says how far the weights are from those of one process
-without hpctrain: the largest difference over the largest value of a tensor, in float64 and without
-noise. What a door cannot do it refuses: its words stand below the table.
+the run folder has a record and no warning. For `dense` it says how far the weights are from those
+of one process without hpctrain: the largest difference over the largest value of a tensor, in
+float64 and without noise. What a door cannot do it refuses: its words stand below the table.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ import hpctrain
 from benchmarks.loops import images, others, text
 from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.exchange.topk import Topk
+from hpctrain.runs.resume_warnings import read_warnings
 from hpctrain.sync.average import Average
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
@@ -195,6 +196,7 @@ def faults(loop: Loop, door: str, ranks: int, folder: Path) -> list[str]:
     record = (folder / "whole" / "metrics.jsonl").read_text().splitlines()
     if not any(line["kind"] == "step" and line["loss"] for line in map(json.loads, record)):
         found.append("no record")
+    found += [f"warning: {text}" for _, text in read_warnings(folder / "parts")]
     return found
 
 

@@ -24,6 +24,7 @@ from pathlib import Path
 
 from hpctrain.config.toml_file import parse
 from hpctrain.errors import EXIT_STOPPED
+from hpctrain.runs.resume_warnings import read_warnings
 from tests.cluster.cluster import Cluster
 from tests.cluster.site import ROOT, Site
 from tests.cluster.slurm import Slurm
@@ -159,6 +160,8 @@ def measure(script: Script, sources: Path, folder: Path, slurm: Slurm) -> None:
         else:
             lose_node(training, at, slurm)
         print(f"  {name}: {compared(whole, training)}", flush=True)
+        for _, text in read_warnings(training.folder / "run"):
+            print(f"    warning: {text}", flush=True)
 
 
 def main() -> None:
