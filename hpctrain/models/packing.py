@@ -82,6 +82,9 @@ def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
             return np.dtype(content[0]).type(content[1])
         if kind in ("bytes", "BytesIO"):
             return bytes.fromhex(content) if kind == "bytes" else io.BytesIO(bytes.fromhex(content))
+        if kind == "sparse":
+            *parts, flag = content
+            return torch.sparse_coo_tensor(*parts, is_coalesced=flag, check_invariants=True)
         if kind == "Size":
             return torch.Size(content)
         if kind == "bounded":
@@ -156,6 +159,9 @@ class _Packer:
             return value
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
             return self._tensor(value.detach())
+        if isinstance(value, Tensor) and value.is_sparse:  # not coalesced: that would round
+            parts = [value._indices(), value._values(), value.shape, value.is_coalesced()]
+            return {"sparse": self.pack(parts, what)}
         if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
             self.tensors.append(torch.from_numpy(np.require(value, requirements=["C", "W"])))
             return {"array": len(self.tensors) - 1}

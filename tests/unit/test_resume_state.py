@@ -39,7 +39,9 @@ def exact(make, folder, ranks=1, **more):
 
 def configured(comm, model, steps, out):
     tables = {"data": {"kind": "digits"}, "model": {"kind": model}, "train": {"steps": steps}}
-    run_on(World(comm), from_mapping(tables), Options(out=out, resume="auto"))
+    run_on(
+        World(comm), from_mapping(tables | {"lr": {"base": 0.05}}), Options(out=out, resume="auto")
+    )
 
 
 def newest(folder):
@@ -213,6 +215,18 @@ def test_a_parameter_of_the_optimizer_that_no_module_holds(tmp_path):
     exact(Tempered, tmp_path)
 
 
+def test_the_sparse_momentum_of_an_embedding(tmp_path):
+    class Embeds(Script):
+        def __init__(self):
+            table = nn.Embedding.from_pretrained(mlp()[0].weight.data, freeze=False, sparse=True)
+            super().__init__(table, torch.optim.SGD(table.parameters(), lr=0.1, momentum=0.9))
+
+        def loss(self, inputs):
+            return self.model(inputs.argmax(1)).square().mean()
+
+    exact(Embeds, tmp_path)
+
+
 def test_generators_dataclasses_and_schedulers_inside_schedulers(tmp_path):
     @dataclass
     class Progress:
@@ -380,6 +394,24 @@ def test_a_snapshot_is_in_host_memory_under_another_default_device():
     with torch.device("meta"):
         snapshot = SnapshotMemory(0, 1).take(1, parts)
     assert snapshot.replicated["model/w"].tolist() == [1.0] * 3
+
+
+def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
+    """Its own GPU's generator is saved and its own copies are waited for, without set_device."""
+    asked = []
+
+    def program(comm):
+        script = Script(mlp().to(GPU))
+        script.loss = lambda inputs: script.model(inputs.to(GPU)).sum()
+        run(script, comm, tmp_path, epochs=1)
+
+    with one_gpu(monkeypatch):
+        real = torch.cuda.get_rng_state
+        monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+        monkeypatch.setattr(torch.cuda, "get_rng_state", lambda d: asked.append(d) or real())
+        monkeypatch.setattr(torch.cuda, "synchronize", asked.append)
+        run_threads(1, program)
+    assert set(asked) == {GPU}
 
 
 def gpu_checksum(tensor):

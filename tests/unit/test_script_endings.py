@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import threading
 import time
 
@@ -264,3 +266,14 @@ def test_a_single_rank_is_watched_where_the_user_sets_a_limit(tmp_path, monkeypa
     run_threads(1, program)
     assert codes == [71]
     assert "ending all ranks after 0.2 s (abort_s)" in capfd.readouterr().err
+
+
+def test_a_forked_process_starts_in_the_directory_of_the_fork(tmp_path):
+    code = (
+        "import os, sys; from hpctrain.trainer.own_loop.variables import start_folder\n"
+        "os.chdir(sys.argv[1])\n"
+        "if os.fork(): os.wait()\n"
+        "else: os.chdir('/'); print(start_folder(interactive=False))"
+    )
+    found = subprocess.check_output([sys.executable, "-c", code, tmp_path], text=True)
+    assert found.strip() == str(tmp_path)

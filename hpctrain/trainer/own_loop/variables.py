@@ -1,6 +1,7 @@
 """What `hpctrain run` tells a script of one's own, by the environment."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 OUT = "HPCTRAIN_OUT"
@@ -15,13 +16,18 @@ def start_folder(*, interactive: bool) -> Path:
     """Return the folder to which a script's run folder is relative. Local.
 
     A script may change its working directory at every start, as Hydra does, and must still find its
-    run. Without `hpctrain run`, this is the working directory at `import hpctrain`, and in an
-    `interactive` session, such as a notebook, the present one.
+    run. Without `hpctrain run`, this is the working directory at `import hpctrain` or at the fork
+    that created this process, and in an `interactive` session, such as a notebook, the present one.
     """
     return Path(os.environ.get(START_FOLDER) or (os.curdir if interactive else _AT_IMPORT))
 
 
-try:
-    _AT_IMPORT = os.getcwd()
-except OSError:  # it has been removed
-    _AT_IMPORT = os.curdir
+def _note_start() -> None:
+    global _AT_IMPORT
+    with suppress(OSError):  # it has been removed
+        _AT_IMPORT = os.getcwd()
+
+
+_AT_IMPORT = os.curdir
+_note_start()
+os.register_at_fork(after_in_child=_note_start)
