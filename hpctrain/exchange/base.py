@@ -80,6 +80,10 @@ class Exchange:
         """
         return unreached
 
+    def scale_residual(self, factor: float) -> None:
+        """Multiply the residual of error feedback by `factor`, between two steps. Local."""
+        self.load_state(self.state().times(factor))
+
     def spread(self) -> None:
         """Collective. After the update: bring the parameters that others updated to this rank."""
 

@@ -163,6 +163,11 @@ class DenseExchange(Exchange):
             self._rounding.commit([self._flat.slices[position] for position in unreached])
         return unreached
 
+    def scale_residual(self, factor: float) -> None:
+        """Multiply the residual in place, so that a trial of wire formats goes on. Local."""
+        if self._rounding is not None:
+            self._rounding.residual_N.mul_(factor)
+
     def remember(self) -> None:
         """As `Exchange.remember`, with nothing copied. Local."""
         if self._rounding is not None:

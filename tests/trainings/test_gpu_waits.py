@@ -42,11 +42,13 @@ class Waits:
         record, synchronize = FakeStream.record, FakeStream.synchronize
 
         def recorded(event, *stream):
-            event.step = self.here.step
+            event.step, event.rank = self.here.step, vars(self.here)
             record(event, *stream)
 
         def synchronized(event):
-            self.late += getattr(event, "step", self.here.step) < self.here.step
+            # Autograd's thread counts no steps: there the recording rank's count says the time.
+            now = max(self.here.step, getattr(event, "rank", {}).get("step", 0))
+            self.late += getattr(event, "step", now) < now
             synchronize(event)
 
         monkeypatch.setattr(FakeStream, "record", recorded)
@@ -133,8 +135,9 @@ def test_each_step_has_its_own_numbers(tmp_path, monkeypatch):
         (Dense(), False, nn.Tanh(), 1),
         (Dense(), True, nn.BatchNorm1d(8), 1),  # and one in backward, which runs outside the mode
         (Topk(gives="gradient", bucket_mib=0.0001, **SPARSE), True, nn.Tanh(), 1),
+        (Dense(wire_dtype="int4"), True, nn.Tanh(), 1),
     ],
-    ids=["fused", "other", "norm", "topk"],
+    ids=["fused", "other", "norm", "topk", "int4"],
 )
 def test_a_loop_of_ones_own(exchange, fused, middle, most, waits, monkeypatch):
     found = []

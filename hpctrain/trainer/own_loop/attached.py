@@ -188,17 +188,17 @@ class Attached(Door):
         """Hook of `optimizer.step`: refuse what would drive the ranks apart."""
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is not None:
-            return (args[0],), {"closure": lambda: self._closure(closure)}
+            return (args[0],), {"closure": lambda: self._closure(optimizer, closure)}
         require_ready(self._model, self._passes)
         self._finite_only.begin(optimizer)
-        self._model.mark_used()
+        self._model.mark_used(optimizer)
         return None
 
-    def _closure(self, closure: Callable[[], Any]) -> Any:
+    def _closure(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
         """A closure whose loss is that of all ranks: line searches then agree."""
         with torch.enable_grad():
             loss = closure()
-        self._model.mark_used()
+        self._model.mark_used(optimizer)
         if self._passes.sums:
             return self.sum(loss.detach() * (self._passes.weight > 0))
         return self.mean(loss.detach(), self._passes.weight)

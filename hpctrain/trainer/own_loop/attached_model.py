@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack
 from functools import partial
 from itertools import compress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -27,6 +27,9 @@ from hpctrain.trainer.own_loop.together import follow_layout
 from hpctrain.trainer.own_loop.values import checksum, same_optimizer
 from hpctrain.transport.communicator import Communicator, Handle, Ledger
 from hpctrain.transport.dense_reducer import make_reducer
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.clipping import LoopClipping
 
 
 class AttachedModel:
@@ -117,6 +120,12 @@ class AttachedModel:
         self._nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
         self.watch(module.parameters())
         self._build([p for p in self.parameters if p.requires_grad])
+        self.clipping: LoopClipping | None = None
+        """Scales the exchange's residual after a clipped outlier; None without a residual."""
+        if self.remembers:
+            from hpctrain.exchange import clipping
+
+            self.clipping = clipping.LoopClipping(self.exchange)
         self._hooks += follow_layout(optimizer)
 
     @torch.enable_grad()
@@ -216,12 +225,16 @@ class AttachedModel:
             self._at_average = checksum(self.trained())
         if unfrozen:
             self._rebuild(unfrozen)
+        if self.clipping:
+            self.clipping.after_backward(self.flat, self._scaled)
         self._averaged = {p: p.grad for p in self._outside if p.grad is not None}
         self._version = self._writes()
         self.arm()
 
-    def mark_used(self) -> None:
-        """Local. The present gradients are used: what the exchange holds back is owed now."""
+    def mark_used(self, optimizer: Any = None) -> None:
+        """Commit the residual, since `optimizer` or the loop itself uses the gradients. Local."""
+        if self.clipping and optimizer is not None:
+            self.clipping.before_update(self.flat, optimizer)
         self.exchange.forget()
         self.averaged, self._samples = False, 0
 
@@ -305,13 +318,13 @@ class AttachedModel:
 
     def _owed(self) -> State:
         """Local. What the exchange holds back, but for passes whose gradients nobody has used."""
-        state = self.exchange.owed()
+        state = self.clipping.state() if self.clipping else self.exchange.owed()
         return State(state.tensors, state.counters | {"scaled": self._scaled})
 
     def _owe(self, state: State) -> None:
         """Local. Take it back."""
         self.exchange.forget()
-        self.exchange.load_state(state)
+        (self.clipping or self.exchange).load_state(state)
         self._scaled = float(state.counters.get("scaled") or self._scaled)
 
     def _build(self, held: list[nn.Parameter]) -> None:
@@ -358,6 +371,8 @@ class AttachedModel:
         held = [*self.flat.parameters, *new]
         self.exchange.close()
         self._build(held)
+        if self.clipping:
+            self.clipping.replace_exchange(self.exchange)
         if self.remembers:
             take_over(self.exchange, self.flat, waiting)
         for parameter in self._inside & grads.keys():
@@ -392,6 +407,8 @@ class AttachedModel:
             self._samples = 0
             if self.fresh:
                 self.exchange.undo()
+        if self.clipping:
+            self.clipping.apply()
         if self.remembers:
             scale = self._scale() if self._scale else 1.0
             if scale != self._scaled:
