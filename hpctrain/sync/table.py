@@ -83,6 +83,11 @@ class RuleTable(Method):
         return False
 
     @property
+    def reads_gradient_norm(self) -> bool:
+        """Whether the rule may call `RuleContext.gradient_norm`, as a user's own may. Local."""
+        return type(self).__module__ != __name__
+
+    @property
     def probe_samples_wanted(self) -> int:
         """Training samples to keep aside, on which the rule compares replicas. Local."""
         return 0
@@ -130,6 +135,11 @@ class Average(RuleTable):
     def counts_from_start(self) -> bool:
         """As `RuleTable.counts_from_start`: an outer optimiser takes a round as one step."""
         return self.outer is not None
+
+    @property
+    def reads_gradient_norm(self) -> bool:
+        """Whether the rule may call `RuleContext.gradient_norm`. Local."""
+        return self.weights == "inverse_gradient_norm" or super().reads_gradient_norm
 
     def build(self, context: RuleContext) -> Rule:
         """Collective. The running rule."""

@@ -207,6 +207,23 @@ def test_pairs_that_meet_at_every_step_equal_one_process(comm, mesh):
         torch.testing.assert_close(mine.full_tensor(), theirs, rtol=1e-12, atol=1e-14)
 
 
+def test_pairs_are_weighted_by_the_gradient_norm_before_clipping(comm, mesh):
+    def one_step(model, mine):
+        square(model, 0, mine).backward()
+        return nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+
+    pairs = [build(), build()]
+    weights = [1 / one_step(one, slice(6 * n, 6 * n + 6)) for n, one in enumerate(pairs)]
+    model = build(mesh)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    with reconcile(model, optimizer, Average(every=1, weights="inverse_gradient_norm")):
+        one_step(model, slice(3 * comm.rank, 3 * comm.rank + 3))
+        optimizer.step()
+    for mine, *theirs in zip(*(one.parameters() for one in (model, *pairs)), strict=True):
+        wanted = sum(w * (p - p.grad) for w, p in zip(weights, theirs, strict=True)) / sum(weights)
+        torch.testing.assert_close(mine.full_tensor(), wanted, rtol=1e-10, atol=1e-12)
+
+
 def test_parameters_are_copied_only_where_replicas_meet(comm, mesh, monkeypatch):
     """Once to the rule and once back; the other steps touch nothing."""
     copies = []

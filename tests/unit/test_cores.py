@@ -4,8 +4,11 @@ import os
 from types import SimpleNamespace
 
 import pytest
+import torch
 
+import hpctrain
 from hpctrain.data.table import ImageFolder
+from hpctrain.sync import Average
 from hpctrain.trainer import cores
 from hpctrain.trainer.cores import find_cores
 from hpctrain.transport.threads import run_threads
@@ -30,6 +33,24 @@ def test_idle_cores_are_told(family, own, share, remark, monkeypatch):
         assert found.share == share
         assert remark in found.remark
         assert bool(found.remark) == bool(remark)
+
+
+ENTRY_POINTS = {
+    "attach": hpctrain.attach,
+    "reconcile": lambda *given, comm: hpctrain.reconcile(*given, Average(), comm=comm),
+}
+
+
+@pytest.mark.parametrize("name", ENTRY_POINTS)
+def test_a_custom_loop_hears_once_of_idle_cores(name, monkeypatch, capsys):
+    def rank_program(comm):
+        model = torch.nn.Linear(2, 1)
+        ENTRY_POINTS[name](model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm).join()
+
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0} if pid == 0 else ALL)
+    monkeypatch.setattr(cores, "launch_from_environment", lambda: SimpleNamespace(family="openmpi"))
+    run_threads(2, rank_program)
+    assert "".join(capsys.readouterr()).count("mpirun --bind-to none") == 1
 
 
 def test_images_are_read_by_the_cores_that_a_gpu_leaves(monkeypatch):

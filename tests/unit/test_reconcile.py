@@ -295,3 +295,26 @@ def test_a_scaler_that_leaves_out_steps_is_refused(scales):
         return
     with pytest.raises(RankError, match="bfloat16"):
         run_threads(2, rank_program)
+
+
+@pytest.mark.parametrize("passes", [1, 2])
+def test_replicas_are_weighted_by_the_gradient_norm_before_clipping(passes):
+    """The gradients have the norms 5 and 15, so the weights are 3/4 and 1/4, not 1/2 each."""
+
+    def rank_program(comm):
+        model = nn.ParameterList([torch.zeros(1), torch.zeros(1)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        rule = Average(every=1, weights="inverse_gradient_norm")
+        a, b = [(3.0, 4.0), (-12.0, 9.0)][comm.rank]
+        with reconcile(model, optimizer, rule, comm=comm):
+            (100 * model[0]).sum().backward()  # thrown away
+            optimizer.zero_grad()
+            for _ in range(passes):
+                ((a * model[0] + b * model[1]).sum() / passes).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+        assert not any(p._post_accumulate_grad_hooks for p in model)
+        return [p.item() for p in model]
+
+    for found in run_threads(2, rank_program):
+        assert found == pytest.approx([-(0.75 * 0.6 - 0.25 * 0.8), -(0.75 * 0.8 + 0.25 * 0.6)])

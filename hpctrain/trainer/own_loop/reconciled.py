@@ -23,7 +23,7 @@ from torch.optim.optimizer import (
 )
 
 from hpctrain.compress.kernels import report_fallbacks
-from hpctrain.errors import UsageError
+from hpctrain.errors import UsageError, say
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.spread import by_slot, of_slot, reshard
 from hpctrain.optimiser.base import AppliedUpdate
@@ -35,10 +35,12 @@ from hpctrain.sync.replicas import Replicas
 from hpctrain.sync.rule import RuleContext, StepInfo
 from hpctrain.sync.trigger import Elapsed
 from hpctrain.trainer.build_rules import make_rules
+from hpctrain.trainer.cores import find_cores
 from hpctrain.trainer.own_loop.apart import seed_apart
 from hpctrain.trainer.own_loop.before_update import inside_scaler, require_own
 from hpctrain.trainer.own_loop.ddp_refusal import refuse_ddp_wrappers
 from hpctrain.trainer.own_loop.door import Door, finish_joined, ranks_for
+from hpctrain.trainer.own_loop.gradient_norm import GradientNorm
 from hpctrain.trainer.own_loop.model import Model
 from hpctrain.trainer.own_loop.passes import At
 from hpctrain.trainer.own_loop.script_watchdog import ROUND
@@ -95,6 +97,8 @@ def reconcile(
             )
     reconciled = Reconciled(model, optimizer, rules, comm)
     reconciled.watchdog.set_limits(abort_s=limit_s)
+    if (remark := find_cores(comm).remark) and comm.rank == 0:
+        say(remark)
     return reconciled
 
 
@@ -139,6 +143,9 @@ class Reconciled(Door, Model):
                 partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=lr),
                 held=self._parts,
             )
+        self._norm: GradientNorm | None = None
+        if any(rule.reads_gradient_norm for rule in rules):
+            self._norm = GradientNorm(p for p in model.parameters() if p.requires_grad)
         self.algorithm = ", ".join(self._rules.names)
         self._vector = TravellingVector(self._flat, {}, alone.inside, held=self._parts)
         self._all = ReplicaGroup(peers, alone.of_rank, (0,) * peers.size, self._vector.size)
@@ -234,6 +241,8 @@ class Reconciled(Door, Model):
         super()._end(together=together)
         for hook in self._hooks:
             hook.remove()
+        if self._norm is not None:
+            self._norm.close()
         self._ddp_refusal.close()
         if together:
             self._rules.finish_pending()
@@ -286,6 +295,8 @@ class Reconciled(Door, Model):
         with torch.no_grad():
             self._rules.after_update(self._at)
         self.watchdog.beat(self._step, "the loop")
+        if self._norm is not None:
+            self._norm.reset()
         self._loss = None
         self._steps_of_others = 0
 
@@ -331,10 +342,9 @@ class Reconciled(Door, Model):
             )
 
     def _gradient_norm(self) -> float:
-        """Of this replica. Collective over the ranks that hold it."""
-        self._parts.take_gradients()
-        found = [p.grad for p in self._flat.parameters if p.grad is not None]
-        squares = sum(float(gradient.square().sum()) for gradient in found)
+        """Return the norm of this replica's unclipped gradient. Collective over its ranks."""
+        assert self._norm is not None
+        squares = self._norm.squared()
         total = summed(self._inside, torch.tensor(squares, dtype=torch.float64, device="cpu"))
         return math.sqrt(total)
 
