@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Literal
+from contextlib import contextmanager, suppress
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -115,23 +115,51 @@ def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Itera
             'to "float32", or say train.device = "cpu" with "bfloat16"'
         )
     deterministic, threads = torch.get_deterministic_debug_mode(), torch.get_num_threads()
-    products, convolutions = torch.get_float32_matmul_precision(), torch.backends.cudnn.allow_tf32
     tries = torch.backends.cudnn.benchmark
     torch.backends.cudnn.benchmark = (tries or fixed_shapes) and not train.deterministic
-    exact = train.precision == "float32"
-    torch.set_float32_matmul_precision("highest" if exact else "high")
-    torch.backends.cudnn.allow_tf32 = not exact
     if train.deterministic:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # else its sums may differ
         torch.use_deterministic_algorithms(True)
     try:
-        yield
+        with _tf32(allowed=train.precision != "float32"):
+            yield
     finally:
         torch.set_deterministic_debug_mode(deterministic)
         torch.set_num_threads(threads)
-        torch.set_float32_matmul_precision(products)
-        torch.backends.cudnn.allow_tf32 = convolutions
         torch.backends.cudnn.benchmark = tries
+
+
+@contextmanager
+def _tf32(*, allowed: bool) -> Iterator[None]:
+    """Allow or forbid TF32 inside the block, and restore the script's settings after it. Local.
+
+    Newer releases of torch have `fp32_precision` for each operation beside the two older switches,
+    and refuse to read an older switch that disagrees with it. So both kinds are set.
+    """
+    cudnn: Any = torch.backends.cudnn
+    operations: list[Any] = []
+    if hasattr(cudnn, "conv"):
+        mkldnn: Any = torch.backends.mkldnn
+        operations = [torch.backends.cuda.matmul, mkldnn.matmul, cudnn.conv, cudnn.rnn]
+    precisions = [operation.fp32_precision for operation in operations]
+    products, convolutions = "highest", True  # torch's defaults, which `fp32_precision` leaves
+    with suppress(RuntimeError):
+        products = torch.get_float32_matmul_precision()
+    with suppress(RuntimeError):
+        convolutions = cudnn.allow_tf32
+    torch.set_float32_matmul_precision("high" if allowed else "highest")
+    cudnn.allow_tf32 = allowed
+    for operation in operations:
+        operation.fp32_precision = "tf32" if allowed else "ieee"
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(products)
+        cudnn.allow_tf32 = convolutions
+        for operation, precision in zip(operations, precisions, strict=True):
+            operation.fp32_precision = "none"  # inherits from the backend, as it may have before
+            if operation.fp32_precision != precision:
+                operation.fp32_precision = precision
 
 
 def unused_speed(train: Train, device: torch.device) -> str | None:

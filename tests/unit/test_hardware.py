@@ -260,6 +260,31 @@ def test_a_run_leaves_its_settings_to_none_after_it(monkeypatch):
     assert settings() == before
 
 
+@pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="an older torch")
+@pytest.mark.parametrize("precision", ["float32", "tf32"])
+@pytest.mark.parametrize("value", ["tf32", "ieee"])
+@pytest.mark.parametrize("where", ["everywhere", "matmul", "conv"])
+def test_a_script_may_set_fp32_precision(where, value, precision):
+    backends = torch.backends
+    operations = [backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn]
+    chosen = {"everywhere": backends, "matmul": operations[0], "conv": operations[1]}[where]
+    default, chosen.fp32_precision = chosen.fp32_precision, value
+    try:
+        before = [one.fp32_precision for one in operations]
+        train = Train(steps=1, precision=precision, device="cuda")
+        with numerics(train, torch.device("cpu"), fixed_shapes=False):
+            wanted = "ieee" if precision == "float32" else "tf32"
+            assert [one.fp32_precision for one in operations] == [wanted] * 3
+            assert (
+                backends.cuda.matmul.allow_tf32 == backends.cudnn.allow_tf32 == (wanted == "tf32")
+            )
+        assert [one.fp32_precision for one in operations] == before
+    finally:
+        chosen.fp32_precision = default
+        backends.cudnn.allow_tf32 = True
+    assert torch.get_float32_matmul_precision() == "highest"
+
+
 @pytest.mark.parametrize(
     ("fixed", "deterministic", "tries"),
     [(True, False, True), (False, False, False), (True, True, False)],
