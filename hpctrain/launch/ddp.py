@@ -39,6 +39,13 @@ _CONNECT_S = 5.0
 _SAYS_SO_WITHIN_S = 1.0
 """Who connects says at once who it is."""
 _LOOK_S = 0.2
+_TORCHRUN_DEFAULTS = {
+    "ROLE_NAME": "default",
+    # No agent restarts ranks: a job script starts all of them anew, like a new call of torchrun.
+    "TORCHELASTIC_RESTART_COUNT": "0",
+    "TORCHELASTIC_MAX_RESTARTS": "0",
+    "TORCHELASTIC_USE_AGENT_STORE": "False",  # rank 0 serves the store
+}
 
 
 @dataclass(frozen=True)
@@ -95,7 +102,8 @@ def places(ranks: Sequence[Rank]) -> list[dict[str, str]]:
         ranks: All, by their numbers.
     """
     found: list[dict[str, str]] = [{} for _ in ranks]
-    for node, host in enumerate(dict.fromkeys(one.host for one in ranks)):
+    hosts = dict.fromkeys(one.host for one in ranks)
+    for node, host in enumerate(hosts):
         here = [one for one in ranks if one.host == host]
         own = gpus.share_out([one.gpus for one in here])
         for position, (one, gpu) in enumerate(zip(here, own, strict=True)):
@@ -105,6 +113,9 @@ def places(ranks: Sequence[Rank]) -> list[dict[str, str]]:
                 "LOCAL_RANK": str(position if gpu is None else gpu),
                 "LOCAL_WORLD_SIZE": str(len(here)),
                 "GROUP_RANK": str(node),
+                "GROUP_WORLD_SIZE": str(len(hosts)),
+                "ROLE_RANK": str(one.number),
+                "ROLE_WORLD_SIZE": str(len(ranks)),
             }
     return found
 
@@ -163,6 +174,7 @@ def _answer(me: Rank, peers: dict[int, tuple[Rank, socket.socket]]) -> dict[str,
     """On rank 0: tell the others their variables; its own."""
     found = places([me, *(peers[number][0] for number in sorted(peers))])
     common = {"MASTER_PORT": str(_keep_port()), RUN_ID: BY_HPCTRAIN + secrets.token_hex(4)}
+    common |= _TORCHRUN_DEFAULTS
     # By the address at which each node has reached this one.
     reached = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
     reached[me.host] = next((at for host, at in reached.items() if host != me.host), LOCAL)

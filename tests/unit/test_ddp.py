@@ -45,6 +45,16 @@ def test_all_ranks_agree_on_an_address_that_other_nodes_have_reached(start, tmp_
     assert [one["LOCAL_WORLD_SIZE"] for one in found] == ["2", "2", "1"]
     assert [one["GROUP_RANK"] for one in found] == ["0", "0", "1"]
     assert {one["WORLD_SIZE"] for one in found} == {"3"}
+    assert [one["ROLE_RANK"] for one in found] == ["0", "1", "2"]
+    shared = {
+        "GROUP_WORLD_SIZE": "2",
+        "ROLE_WORLD_SIZE": "3",
+        "ROLE_NAME": "default",
+        "TORCHELASTIC_RESTART_COUNT": "0",
+        "TORCHELASTIC_MAX_RESTARTS": "0",
+        "TORCHELASTIC_USE_AGENT_STORE": "False",
+    }
+    assert all(shared.items() <= one.items() for one in found)
     assert {one["MASTER_ADDR"] for one in found} == {NODES[0]}
     assert len({(one["MASTER_PORT"], one[RUN_ID]) for one in found}) == 1
     assert torch_launcher(found[0]) == "hpctrain run --ddp"
