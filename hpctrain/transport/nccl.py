@@ -84,6 +84,7 @@ class NcclReducer:
         self._works: list[dist.Work] = []
         """Of the last step: a GPU has them before it when `finish` has returned."""
         self._device = torch.cuda.current_device() if backend == "nccl" else None
+        self._timeout_s = timeout_s
         self._group = _join(backend, comm, timeout_s)
         network = nccl_network.remark(comm.topology.n_nodes)
         self.algorithm = f"chosen by {backend} (torch.distributed){network}"
@@ -141,7 +142,7 @@ class NcclReducer:
 
     def between(self, parties: Sequence[Sequence[int]]) -> NcclParties:
         """As `GpuReducer.between`."""
-        return NcclParties(self._comm.rank, parties)
+        return NcclParties(self._comm.rank, parties, self._timeout_s)
 
     def close(self) -> None:
         # While an exception unwinds, buckets may be under way that will never complete.
@@ -198,11 +199,12 @@ class NcclParties:
     Args:
         rank: This one.
         parties: As `GpuReducer.between`.
+        timeout_s: Of the groups' collectives; torch does not hand down that of the world.
     """
 
-    def __init__(self, rank: int, parties: Sequence[Sequence[int]]) -> None:
-        self._inside = _group_of(rank, parties)
-        self._across = _group_of(rank, list(zip(*parties, strict=True)))
+    def __init__(self, rank: int, parties: Sequence[Sequence[int]], timeout_s: float) -> None:
+        self._inside = _group_of(rank, parties, timeout_s)
+        self._across = _group_of(rank, list(zip(*parties, strict=True)), timeout_s)
         self.party, self.count = dist.get_rank(self._across), len(parties)
         self.place, self.places = dist.get_rank(self._inside), len(parties[0])
         self._stream = torch.cuda.Stream() if dist.get_backend() == "nccl" else None
@@ -238,9 +240,9 @@ class NcclParties:
         return found
 
 
-def _group_of(rank: int, groups: Sequence[Sequence[int]]) -> dist.ProcessGroup:
+def _group_of(rank: int, groups: Sequence[Sequence[int]], timeout_s: float) -> dist.ProcessGroup:
     """Collective over all ranks: each group is made by all. The one that has this rank."""
-    made = [dist.new_group(list(ranks)) for ranks in groups]
+    made = [dist.new_group(list(ranks), timeout=timedelta(seconds=timeout_s)) for ranks in groups]
     found = next(group for group, ranks in zip(made, groups, strict=True) if rank in ranks)
     assert isinstance(found, dist.ProcessGroup)
     _connect(found)

@@ -13,6 +13,7 @@ from typing import Protocol
 import torch
 
 from hpctrain.transport.half_sum import TORCH_DTYPES, BucketSum, WireDtype
+from hpctrain.transport.host_memory import host_buffer
 
 
 class Staged(Protocol):
@@ -50,7 +51,7 @@ class Staging:
         if buffers is None or buffers[1].shape != bucket.shape or buffers[1].dtype != wire:
             buffers = (
                 None if wire == bucket.dtype else torch.empty_like(bucket, dtype=wire),
-                torch.empty(bucket.shape, dtype=wire, pin_memory=True),
+                host_buffer(bucket.shape, wire, bucket.device),
             )
             self._buffers[index] = buffers
         return _FromCuda(bucket, *buffers, self._stream)

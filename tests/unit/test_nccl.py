@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -127,3 +128,20 @@ def test_uneven_parts_reach_all_in_one_message(gpu, monkeypatch):
     monkeypatch.setattr(nccl, "_all_gather", lambda *a, **k: messages.append(1) or gather(*a, **k))
     assert run_threads(3, rank_program) == [[place + 0.5 for place in range(10)]] * 3
     assert len(messages) == 3
+
+
+def test_the_groups_of_4_bit_sums_have_the_reducers_timeout(gpu, monkeypatch):
+    timeouts, new_group = [], nccl.dist.new_group
+
+    def recorded(ranks=None, timeout=None):
+        timeouts.append(timeout)
+        return new_group(ranks)
+
+    def rank_program(comm):
+        reducer = NcclReducer(comm, names=["a"], timeout_s=7200.0)
+        reducer.between([[0], [1]])
+        reducer.close()
+
+    monkeypatch.setattr(nccl.dist, "new_group", recorded)
+    run_threads(2, rank_program)
+    assert timeouts == [timedelta(hours=2)] * 6

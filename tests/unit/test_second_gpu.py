@@ -11,7 +11,8 @@ import torch
 from hpctrain.data.loader import Loader
 from hpctrain.data.to_device import ToDevice
 from hpctrain.exchange.topk.pipeline import BucketPipeline
-from hpctrain.transport import host_memory, nccl
+from hpctrain.trainer.own_loop import record
+from hpctrain.transport import host_memory, nccl, staging
 from hpctrain.transport.host_memory import HostCopy
 from hpctrain.transport.nccl import NcclReducer
 from hpctrain.transport.threads import run_threads
@@ -90,3 +91,43 @@ def test_the_thread_of_a_topk_exchange_works_on_the_gpu_of_its_rank():
     pipeline.finish()
     pipeline.close()
     assert found == [("stream of", SECOND)]
+
+
+def test_staging_pins_host_memory_under_another_default_device(monkeypatch):
+    empty, asked = torch.empty, []
+
+    def unpinned(*args, pin_memory, **kwargs):
+        buffer = empty(*args, **kwargs)
+        asked.append((buffer.device.type, pin_memory))
+        return buffer
+
+    monkeypatch.setattr(torch, "empty", unpinned)
+    monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
+    monkeypatch.setattr(staging, "_FromCuda", lambda *args: None)
+    bucket = SimpleNamespace(device=SECOND, shape=torch.Size([3]), dtype=torch.float32)
+    with torch.device("meta"):
+        staging.Staging("native").leave(0, bucket)
+    assert asked == [("cpu", True)]
+
+
+def test_recorded_values_are_copied_from_their_own_gpu(monkeypatch):
+    """The script has never called `torch.cuda.set_device`, so the current GPU is GPU 0."""
+
+    class OnSecond(torch.Tensor):
+        is_cuda, device = True, SECOND
+
+        def to(self, device):
+            assert device == SECOND
+            return self
+
+    def rank_program(comm):
+        logger = record.MetricLogger(comm, None, 1, dict, start, in_step=True, on_gpu=True)
+        logger.add({"loss": torch.tensor(2.0).as_subclass(OnSecond)}, 1)
+        logger.step(SimpleNamespace(step=1, samples=1, epoch=0.0), 0.1, 0, complete=True)
+        return logger._closed.gpu_totals
+
+    start = SimpleNamespace(step=0, samples=0, epoch=0.0)
+    monkeypatch.setattr(host_memory, "host_buffer", lambda shape, dtype, _: torch.empty(shape))
+    (totals,) = run_threads(1, rank_program)
+    assert totals._arrived.stream == ("stream of", SECOND)
+    assert totals._host.tolist() == [2.0]
