@@ -211,6 +211,7 @@ def take_gradient(session: Session, batch: Batch, lr: float) -> None:
     losses: list[Tensor] = []
     micro_batches = session.measurement.begin(session.clock.step, batch)
     if not micro_batches:
+        session.clipping.apply()
         session.exchange.arm(lr)
     for position, (inputs, targets) in enumerate(micro_batches, start=1):
         session.beat("compute")
@@ -239,7 +240,8 @@ def update(
     leaves the update out by itself where the gradient's squared length `mean_sq` is not finite.
     """
     session.regularisers.adjust_gradient(session.clock.own_step, batch_replica)
-    session.optimiser.step(lr, batch_replica, mean_sq, unreached)
+    norm = session.optimiser.step(lr, batch_replica, mean_sq, unreached)
+    session.clipping.observe(norm, session.run.optimiser.clip_norm)
     session.exchange.spread()
     session.stopwatch.mark("compute")
 
@@ -280,6 +282,7 @@ def backward(session: Session, inputs: Part, targets: Part, batch: Batch) -> Ten
             session.flat.module, session.spec, inputs, targets, compiles=session.compiles_loss
         )
     loss = loss_B.sum() * batch.scale
+    session.clipping.apply()
     (loss / batch.batch_replica).backward()
     return torch.stack([loss.detach(), correct_B.sum() * batch.scale]).double()
 

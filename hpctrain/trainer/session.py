@@ -30,6 +30,7 @@ from hpctrain.data.order import SampleOrder
 from hpctrain.data.partition import shards_of
 from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.errors import NonFinite
+from hpctrain.exchange.clipping import ResidualClipping
 from hpctrain.models.average import AveragedWeights
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.layers import uncompiled
@@ -104,11 +105,11 @@ class Session:
         keeper: Keeper,
     ) -> None:
         self.run, self.comm, self.data, self.random = run, comm, data, random
-        self.lr = run.lr
-        self.flat, self.watchdog, self.keeper = flat, watchdog, keeper
+        self.lr, self.flat, self.watchdog, self.keeper = run.lr, flat, watchdog, keeper
         self.device, scopes = flat.params_P.device, find_scopes(run, comm)
         with report_fallbacks(comm):
             self.replicas, self.exchange, self.optimiser = connect(run, comm, flat, scopes)
+            self.clipping = ResidualClipping(self.exchange)
             train, probe = reserve_probe(run, data)
             inside = self.replicas.inside
             self.rules = make_rules(
@@ -466,7 +467,7 @@ class Session:
             **average,  # of that model
             "optimiser": self.optimiser,
             "order": self.loader,
-            "exchange": self.exchange,
+            "exchange": self.clipping,  # the exchange's state, and the usual clipping factor
             "sync": self.rules,
             "regulariser": self.regularisers,
             "batch": self.batch,

@@ -82,11 +82,12 @@ def waits(monkeypatch):
         ({"exchange": BUCKETS | {"algorithm": "exclusive"}}, 2),
         ({"exchange": BUCKETS | {"tune": {"cost": "bits"}}}, 2),
         ({"exchange": INT4}, 1),
+        ({"exchange": INT4, "optimiser": {"clip_norm": 0.01}}, 1),
         ({"exchange": INT4, "optimiser": {"sharded": True}}, 2),
     ],
     ids=[
         *("dense", "clipped", "sharded", "both", "own", "goodput"),
-        *("topk", "owner", "exclusive", "tuned", "int4", "int4 and sharded"),
+        *("topk", "owner", "exclusive", "tuned", "int4", "int4 and clipped", "int4 and sharded"),
     ],
 )
 def test_a_configured_run(tables, most, waits, tmp_path, monkeypatch):

@@ -11,6 +11,7 @@ from hpctrain.data.table import ImageFolder
 from hpctrain.sync import Average
 from hpctrain.trainer import cores
 from hpctrain.trainer.cores import find_cores
+from hpctrain.trainer.own_loop.track import tracked
 from hpctrain.transport.threads import run_threads
 
 ALL = set(range(8))
@@ -38,6 +39,7 @@ def test_idle_cores_are_told(family, own, share, remark, monkeypatch):
 ENTRY_POINTS = {
     "attach": hpctrain.attach,
     "reconcile": lambda *given, comm: hpctrain.reconcile(*given, Average(), comm=comm),
+    "track and the callbacks": lambda *given, comm: tracked(*given, comm, lambda: False),
 }
 
 

@@ -15,8 +15,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from hpctrain.errors import UsageError
+from hpctrain.errors import UsageError, say
 from hpctrain.models.spread import reshard
+from hpctrain.trainer.cores import find_cores
 from hpctrain.trainer.own_loop.door import Door, finish_joined, ranks_for, script_on
 from hpctrain.trainer.own_loop.model import Model, unwrapped, wrappers_of
 from hpctrain.trainer.own_loop.this_rank import ddp_command
@@ -114,6 +115,8 @@ def tracked(
     _require_trained(inner, plain)
     ddp = [w for w in wrappers_of(model) if isinstance(w, nn.parallel.DistributedDataParallel)]
     door = Door(ranks, Model(inner, plain, is_open, *ddp[:1]))
+    if (remark := find_cores(ranks).remark) and ranks.rank == 0:
+        say(remark)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
         door.watchdog.expect_ddp()
     return door
