@@ -23,6 +23,7 @@ from torch.utils.data import (
 
 import hpctrain
 from hpctrain.errors import EXIT_STOPPED
+from hpctrain.runs.resume_warnings import read_warnings
 from hpctrain.transport.threads import RankError, run_threads
 
 N, BATCHES, EPOCHS = 22, 6, 3
@@ -205,6 +206,7 @@ def goes_on(make, folder, stops):
         rest, found = run(make, folder / str(stop_at))
         assert first + rest == whole
         assert found == weights
+        assert not read_warnings(folder / str(stop_at))
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")

@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 import torch
 
+from hpctrain.errors import say
 from hpctrain.trainer.own_loop.held_over import noting_held_over
 
 
 def steps(count):
     """As `sync.steps` of a tracked loop."""
-    return noting_held_over(iter(range(count)), sys._getframe(1))
+    return noting_held_over(iter(range(count)), sys._getframe(1), lambda _, text: say(text))
 
 
 def draw():

@@ -94,6 +94,7 @@ class Loops:
                 loader.end_left_pass()
                 loader.done = loader.skip = 0
                 loader.counts = not loader.is_read
+                loader.begin_number()
         elif loop == self._last:
             self._last = -1
             for loader in self._loaders:

@@ -189,7 +189,9 @@ class Door:
         from hpctrain.trainer.own_loop.held_over import noting_held_over
 
         numbers = tracking.count(count, stops=True)
-        return numbers if self.rank else noting_held_over(numbers, sys._getframe(1))
+        if self.rank:
+            return numbers
+        return noting_held_over(numbers, sys._getframe(1), tracking.warnings.warn)
 
     def join(self) -> None:
         """Collective. End the training: save it, and make the model equal on all ranks.

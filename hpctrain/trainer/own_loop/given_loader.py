@@ -7,7 +7,7 @@ class derived from its own, which counts its batches and goes on in the middle o
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import partial, partialmethod
 from typing import Any
 
 import torch
@@ -69,6 +69,7 @@ class GivenLoader(TrackedLoader):
         self._order = _Order(self._source._index_sampler)
         self._iterate: Any = partial(type(loader).__iter__, loader)
         self._undo: list[Callable[[], None]] = []
+        self._watch(self._source, comm.size)
 
     def __len__(self) -> int:
         if self._streams:
@@ -88,7 +89,10 @@ class GivenLoader(TrackedLoader):
         if self._stateful:
             self._source._initial_iter_for_state_dict = False
         source = type(self._source)
-        loops: dict[str, Any] = {"__iter__": lambda _: self._next_pass()}
+        loops: dict[str, Any] = {
+            "__iter__": partialmethod(_iterate, self),
+            "first_batch": property(lambda _: self.first_batch),
+        }
         if not hasattr(self._given, "batch"):
             loops["batch"] = property(lambda _: self.batch)
         reads = {
@@ -99,10 +103,6 @@ class GivenLoader(TrackedLoader):
             self._undo = [_derive(self._given, loops | reads)]
         else:
             self._undo = [_derive(self._given, loops), _derive(self._source, reads)]
-
-    def _next_pass(self) -> Iterator[Any]:
-        """A pass without gradients, as in an evaluation, counts for nothing."""
-        return self._train() if torch.is_grad_enabled() else self._iterate()
 
     def _look(self) -> Iterator[Any]:
         before = self._numbers.changed()
@@ -127,6 +127,7 @@ class GivenLoader(TrackedLoader):
             workers=self._source.num_workers > 0,
             seeds=self._own_way or self._streams,
             lasting=self._quiet,
+            check=self._fingerprint.checked if self._left is None else iter,
         )
         if self._left is not None:
             self._quiet |= not goes_on
@@ -139,8 +140,10 @@ class GivenLoader(TrackedLoader):
         batches = self._iterate()
         if again:
             self._say(f"reads {again} batches once more, to find its place")
-            for _ in range(again):
-                self._next(batches, reading)
+            for read in range(again):
+                found = self._next(batches, reading)
+                if self._streams and not read:
+                    self._fingerprint.begin_stream(found)
             put_back()
         self._again = False
         number = done
@@ -149,7 +152,11 @@ class GivenLoader(TrackedLoader):
             number += 1
             if not self._known:  # who has asked for more may have left some out
                 self._each &= reading.asked - number == ahead
-            yield found, reading.size_of(found) * self._size
+            if self._streams and number == 1:
+                self._fingerprint.begin_stream(found)
+            samples = reading.size_of(found)
+            self._fingerprint.last = reading.last
+            yield found, samples * self._size
         self._each, self._known = reading.asked == number, True
 
     def _next(self, batches: Iterator[Any], reading: Reading) -> Any:
@@ -206,6 +213,7 @@ class GivenLoader(TrackedLoader):
         if state["ranks"] != self._size:
             self._go_on_resized(state)
             return
+        self._compare(state)
         began = state["began"]
         self._began = began if "bits" in began else None
         self._numbers.load(began["numbers"])
@@ -252,6 +260,12 @@ class _Order:
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._sampler) if self.reading is None else self.reading.over(self._sampler)
+
+
+def _iterate(loader: DataLoader[Any], tracked: GivenLoader) -> Iterator[Any]:
+    """Begin a pass; one without gradients, as in an evaluation, counts for nothing."""
+    tracked._note_iter(loader)
+    return tracked._train() if torch.is_grad_enabled() else tracked._iterate()
 
 
 def _derive(one: Any, members: dict[str, Any]) -> Callable[[], None]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import ast
 import linecache
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -21,28 +21,39 @@ import numpy as np
 from torch import Tensor
 
 from hpctrain.data.nested import tensors_of
-from hpctrain.errors import say
 
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 _LATER = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
 
 
-def noting_held_over(numbers: Iterator[int], script: FrameType) -> Iterator[int]:
-    """Local. The numbers; says it once where their loop holds tensors over from one to the next.
+def noting_held_over(
+    numbers: Iterator[int], script: FrameType, warn: Callable[[str, str], None]
+) -> Iterator[int]:
+    """Yield the numbers, and warn if their loop holds tensors over from one to the next. Local.
 
     Args:
         numbers: Of the steps.
         script: Where the loop's line runs at present.
+        warn: Takes the category and the text of the warning.
     """
     names = _taken_over(script)
     for done, number in enumerate(numbers):
         if done == 1 and (held := [name for name in names if _is_data(script.f_locals.get(name))]):
-            say(
+            warn(
+                "data",
                 f"the loop holds {', '.join(held)} over from one step to the next, and a continued "
                 "run begins without. Fetch each batch in the step that trains on it; what must "
-                "stay belongs into a dictionary that track knows: sync.track(held=held)"
+                "stay belongs into a dictionary that track knows: sync.track(held=held)",
             )
         yield number
+
+
+def source_of(frame: FrameType) -> ast.Module:
+    """Parse the file that a frame runs; the module is empty where there is no source. Local."""
+    try:
+        return ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+    except SyntaxError:  # a cell with commands of its notebook
+        return ast.Module([], [])
 
 
 def _is_data(value: Any) -> bool:
@@ -53,12 +64,8 @@ def _is_data(value: Any) -> bool:
 
 def _taken_over(script: FrameType) -> list[str]:
     """Names that the loop at this line reads before it gives them a value, and gives one later."""
-    file, line = script.f_code.co_filename, script.f_lineno
-    try:
-        tree = ast.parse("".join(linecache.getlines(file, script.f_globals)))
-    except SyntaxError:  # a cell with commands of its notebook
-        return []
-    for node in ast.walk(tree):
+    line = script.f_lineno
+    for node in ast.walk(source_of(script)):
         if isinstance(node, ast.For) and node.iter.lineno <= line <= (node.iter.end_lineno or 0):
             flow = _Flow()
             flow.follow(node.body, set())

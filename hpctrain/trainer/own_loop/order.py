@@ -7,7 +7,7 @@ batch, by its place in the pass, so that its random transforms do not depend on 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import chain, count, islice
 from threading import get_ident
@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.utils.data import Sampler
 
 from hpctrain.data.seeding import Purpose, SeedingIndex, sample_bits, seeded
+from hpctrain.trainer.own_loop.loader_fingerprint import KEPT_INDICES
 
 _SEEDS = 1024
 """Batches whose seeds are made at a time."""
@@ -39,6 +40,7 @@ class Reading(Iterator[Any]):
         seeds: Whether batches that this process reads are seeded as well.
         lasting: Whether workers stay from pass to pass, and this is not their first: new ones make
             two iterators and use one, which only then may draw.
+        check: Passes the sampler's batches on, and compares them with those before a resume.
     """
 
     def __init__(
@@ -51,17 +53,20 @@ class Reading(Iterator[Any]):
         workers: bool,
         seeds: bool,
         lasting: bool,
+        check: Callable[[Iterator[Any]], Iterator[Any]],
     ) -> None:
         self._pass_bits, self._order_bits = bits, order_bits
         self._taken, self._first = taken, taken if skips else 0
         self.asked = 0
         """Batches of this pass, over all starts."""
-        self.sizes: deque[int] = deque()
-        """Samples of the batches that were asked for and not given."""
+        self._waiting: deque[tuple[int, tuple[int, Sequence[Any]]]] = deque()
+        """The size and the value of `last` for each batch that was asked for and not given."""
+        self.last: tuple[int, Sequence[Any]] | None = None
+        """The number of the batch that was given last, and its first sample indices."""
         self.aside = ExitStack()
         """Holds the loop's random generators while others stand in their place."""
         self._workers, self._seeds, self._thread = workers, seeds, get_ident()
-        self._lasting = lasting
+        self._lasting, self._check = lasting, check
 
     def over(self, sampler: Any) -> Reading:
         """Begin with the loader's sampler."""
@@ -71,7 +76,7 @@ class Reading(Iterator[Any]):
             rest = in_blocks(drawn, _AHEAD, self._order_bits)
             drawn = chain(islice(drawn, 1), chain.from_iterable(rest))
         self.asked = self._first
-        self._indices = islice(drawn, self._first, None)
+        self._indices = islice(self._check(drawn), self._first, None)
         self._bits = _bits_of_batches(self._pass_bits, self._first)
         return self
 
@@ -83,7 +88,7 @@ class Reading(Iterator[Any]):
         samples = index if isinstance(index, (list, tuple)) else [index]
         # A stream is asked for the next ones.
         if self.asked > self._taken and samples and samples[0] is not None:
-            self.sizes.append(len(samples))
+            self._waiting.append((len(samples), (self.asked, samples[:KEPT_INDICES])))
         if self._workers:
             return SeedingIndex(bits, index)
         # In another thread that would disturb what the loop draws.
@@ -93,8 +98,9 @@ class Reading(Iterator[Any]):
 
     def size_of(self, batch: Any) -> int:
         """Samples of the next batch that is given."""
-        if self.sizes:
-            return self.sizes.popleft()
+        if self._waiting:
+            size, self.last = self._waiting.popleft()
+            return size
         while isinstance(batch, (list, tuple, dict)) and batch:  # of a stream
             batch = next(iter(batch.values() if isinstance(batch, dict) else batch))
         return len(batch) if isinstance(batch, Tensor) and batch.ndim else 1

@@ -29,6 +29,7 @@ from torch.utils.data import (
 from hpctrain.data.seeding import Purpose, sample_bits
 from hpctrain.errors import UsageError
 from hpctrain.state import shard_bounds
+from hpctrain.trainer.own_loop.loader_fingerprint import KEPT_INDICES
 from hpctrain.trainer.own_loop.normalising import SampleCount, normalised_model
 from hpctrain.trainer.own_loop.order import in_blocks
 from hpctrain.trainer.own_loop.reading import Asked, batches_of, goes_its_own_way, reading_part
@@ -39,6 +40,8 @@ from hpctrain.transport.worker_sockets import require_short_tmpdir
 
 _AHEAD = 64
 """Batches that rank 0 draws and tells at a time, while all ranks take as many."""
+_Counts = tuple[int, int, tuple[int, list[Any]]]
+"""A batch's samples on this rank and on all ranks, and its entry for the fingerprint."""
 
 
 class SharedLoader(TrackedLoader):
@@ -82,11 +85,15 @@ class SharedLoader(TrackedLoader):
                 "does not say how many batches there are; give the sampler a __len__"
             )
         self._loader = reading_part(loader, self._asked, self._seed)
+        self._watch(loader, comm.size)
 
     def __len__(self) -> int:
         """Batches of all ranks together in a pass."""
         assert self._given.batch_sampler is not None
         return -(-len(self._given.batch_sampler) // self._together)  # type: ignore[arg-type]
+
+    def _given_length(self) -> int | None:
+        return None if self.length is None else len(self._given.batch_sampler)  # type: ignore[arg-type]
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__["_given"], name)
@@ -97,6 +104,7 @@ class SharedLoader(TrackedLoader):
         Where gradients are off, as in an evaluation, every sample comes once, so that ranks may
         have different numbers of batches; such a pass counts for nothing, also inside another one.
         """
+        self._note_iter(self)
         return self._read(trains=torch.is_grad_enabled())
 
     def _read(self, *, trains: bool) -> Iterator[Any]:
@@ -130,15 +138,18 @@ class SharedLoader(TrackedLoader):
 
     def _batches(self, done: int, *, trains: bool = True) -> Iterator[tuple[Any, int]]:
         """Collective."""
-        counts: deque[tuple[int, int]] = deque()
+        counts: deque[_Counts] = deque()
         asked: Iterable[Any] = self._mine(done, trains, counts)
+        records = trains and self.is_read and done == self._taken
         if self._own_way:
             asked = list(asked)  # it may fetch in a thread, where ranks cannot agree
         self._asked.batches = asked
         self._asked.thread = None if self._given.num_workers else get_ident()
         for found in batches_of(self._loader):
             self._require_as_asked(bool(counts))
-            mine, whole = counts.popleft()
+            mine, whole, last = counts.popleft()
+            if records:
+                self._fingerprint.last = last
             if trains:
                 self._tell(mine * self._comm.size / whole)
             yield found, whole
@@ -180,21 +191,25 @@ class SharedLoader(TrackedLoader):
         looks = [0, looks][: 2 * bool(looks)] if isinstance(looks, int) else looks
         super().load_state_dict(older | state | {"looks": looks})
         self._seed, self._began = state["seed"], state["sampler"]
+        self._compare(state)
 
     def _mine(
-        self, done: int, trains: bool, counts: deque[tuple[int, int]]
+        self, done: int, trains: bool, counts: deque[_Counts]
     ) -> Iterator[list[tuple[Any, int]]]:
         """Collective. This rank's samples of each batch, each with its random bits."""
         drawn = self._drawn(trains)
+        if done:
+            drawn = self._fingerprint.checked(drawn)
         place = sum(len(batch) for batch in islice(drawn, done))
         while together := list(islice(drawn, self._together)):
             batch = [index for one in together for index in one]
             places = np.arange(place, place + len(batch))
             place += len(batch)
+            done += len(together)
             start, stop = shard_bounds(len(batch), self._comm.rank, self._comm.size)
             if start == stop and not trains:
                 continue
-            counts.append((stop - start, len(batch)))
+            counts.append((stop - start, len(batch), (done, together[-1][:KEPT_INDICES])))
             # A rank without samples keeps in step with one that does not count.
             own = slice(start, stop) if start < stop else slice(0, 1)
             bits = sample_bits(Purpose.AUGMENT, self._seed, self.passes, places[own])

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import sys
+import weakref
 from abc import ABC, abstractmethod
 from bisect import bisect
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 from typing import Any
+
+import torch
+
+from hpctrain.trainer.own_loop.loader_fingerprint import LoaderFingerprint
+from hpctrain.trainer.own_loop.loop_source import LoopSource
+from hpctrain.trainer.own_loop.sampler_epochs import SamplerEpochs
 
 
 class TrackedLoader(ABC):
@@ -14,6 +23,9 @@ class TrackedLoader(ABC):
 
     _together = 1
     """Batches of the given loader in one of this."""
+
+    _name = "the loader"
+    """What warnings call it."""
 
     def __init__(self) -> None:
         self.passes = 0
@@ -46,6 +58,23 @@ class TrackedLoader(ABC):
         """What a continued script needs of the beginning of the pass under way."""
         self._reader: object | None = None
         """Of the pass under way."""
+        self._endless = False
+        """Whether an iterator that outlives the numbers of the script's loop reads the passes."""
+        # A reference cycle would keep the loader's worker processes alive.
+        self._warn = partial(TrackedLoader._warn_by_name, weakref.proxy(self))
+        self._loop_source = LoopSource(self._warn)
+
+    def _watch(self, loader: Any, ranks: int) -> None:
+        """Take the fingerprint of the `DataLoader`; a subclass calls this when it is set up."""
+        self._fingerprint = LoaderFingerprint(loader, self._given_length(), ranks, self._warn)
+        self._epochs = SamplerEpochs(loader, self._warn)
+
+    def _given_length(self) -> int | None:
+        """Return the length of the given loader, if it has one."""
+        return self.length
+
+    def _warn_by_name(self, category: str, text: str) -> None:
+        self.warn(category, f"{self._name} {text}")
 
     @abstractmethod
     def __len__(self) -> int:
@@ -59,6 +88,15 @@ class TrackedLoader(ABC):
     def batch(self) -> int:
         """Batches taken in this pass, over all starts. Local."""
         return -(-self._taken // self._together)
+
+    @property
+    def first_batch(self) -> int:
+        """The index in its epoch of the first batch that a new loop over the loader gets. Local.
+
+        It is 0 except in a resumed epoch, so `enumerate(loader, loader.first_batch)` counts as an
+        uninterrupted run does.
+        """
+        return self.batch if self._goes_on and not self.skip and torch.is_grad_enabled() else 0
 
     @property
     def length(self) -> int | None:
@@ -78,6 +116,20 @@ class TrackedLoader(ABC):
         """Whether a loop is in the middle of a pass. Local."""
         return self._reader is not None
 
+    def begin_number(self) -> None:
+        """Note that a loop over `epochs` or `steps` begins its next number. Local."""
+        if not self._goes_on:
+            self._endless = self.is_read
+
+    def _note_iter(self, loader: object) -> None:
+        """Note that the script calls `iter(loader)`; only `__iter__` itself may call this."""
+        if self.between is None or not torch.is_grad_enabled():
+            return
+        self._loop_source.check_iter(sys._getframe(2), loader)
+        if sys.exc_info()[0] is StopIteration:
+            # `except StopIteration: batches = iter(loader)` needs a batch, not an empty pass.
+            self._endless, self.skip = True, 0
+
     def _train(self) -> Iterator[Any]:
         """The batches of a pass that are still to be trained on."""
         if self.is_finished:
@@ -89,6 +141,10 @@ class TrackedLoader(ABC):
                 yield from self._look()
             return
         self.leave()
+        if self._goes_on:
+            self._epochs.resume_pass(endless=self._endless)
+        else:
+            self._epochs.begin_pass(endless=self._endless)
         self._goes_on = False
         own = self._reader = object()
         try:
@@ -122,10 +178,13 @@ class TrackedLoader(ABC):
             self._end_pass()
 
     def _pass(self) -> Iterator[Any]:
-        batches = self._batches(self._taken)
+        batches, is_first = self._batches(self._taken), True
         while True:
             if self.between is not None:
                 self.between()
+                if is_first:
+                    self._loop_source.check_next(sys._getframe())
+            is_first = False
             part = next(batches, None)
             if part is None:
                 break
@@ -139,7 +198,9 @@ class TrackedLoader(ABC):
     def _end_pass(self) -> None:
         self.passes, self._taken = self.passes + 1, 0
         self.done += self.counts
+        self._endless |= not self.counts
         self.counts, self._began = True, None
+        self._fingerprint.end_pass()
 
     def state_dict(self) -> dict[str, Any]:
         """Where the next batch comes from. Local."""
@@ -150,6 +211,9 @@ class TrackedLoader(ABC):
             "looks": self._looks,
             "batches": self.batches,
             "samples": self.samples,
+            "fingerprint": self._fingerprint.state(),
+            "epochs": self._epochs.current if self.is_read or self._goes_on else {},
+            "endless": self._endless,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -157,3 +221,10 @@ class TrackedLoader(ABC):
         self.passes, self.done, self._looks = state["passes"], state["done"], state["looks"]
         self.batches, self.samples = state["batches"], state["samples"]
         self._taken, self._goes_on = state["taken"], True
+        self._endless = state.get("endless", False)
+        self._epochs.load(state.get("epochs", {}))
+
+    def _compare(self, state: dict[str, Any]) -> None:
+        """Warn of changes since the checkpoint, and convert the position to a new batch size."""
+        if "fingerprint" in state:  # older checkpoints have none
+            self._taken = self._fingerprint.resume(state["fingerprint"], self._taken)

@@ -1,0 +1,248 @@
+"""The position in the data after a resume: it is exact, or a warning says what differs."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
+
+import hpctrain
+from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.transport.threads import RankError, run_threads
+
+DATA = list(range(12))
+
+
+class ByEpoch(Sampler):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return len(DATA)
+
+    def __iter__(self):
+        return iter(random.Random(self.epoch).sample(DATA, len(DATA)))
+
+
+class Stream(IterableDataset):
+    epoch = 0
+    set_epoch, __iter__ = ByEpoch.set_epoch, ByEpoch.__iter__
+
+
+def distributed(comm):
+    return DataLoader(DATA, 4, sampler=DistributedSampler(DATA, 1, 0))
+
+
+def stream(comm):
+    return DataLoader(Stream(), 4)
+
+
+def shared(comm):
+    return hpctrain.share(DataLoader(DATA, 4, sampler=ByEpoch()), comm=comm)
+
+
+def prepared(comm):
+    import accelerate
+
+    return accelerate.Accelerator(cpu=True).prepare(DataLoader(DATA, 4, shuffle=True))
+
+
+def set_epoch(loader, epoch):
+    (loader.dataset if isinstance(loader.dataset, Stream) else loader.sampler).set_epoch(epoch)
+
+
+def job(out, loop, make=distributed, stop_at=None):
+    """Run one job, and return what its loop gave to `train`."""
+    seen = []
+
+    def rank_program(comm):
+        torch.manual_seed(0)
+        model, loader, held = nn.Linear(1, 1), make(comm), {"step": 0}
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+        def train(batch, *more):
+            seen.append((batch.tolist(), *more))
+            if len(seen) == stop_at:
+                track._script.tracking._keeper.stop._stop_file_seen = True
+
+        with hpctrain.track(
+            model, optimizer, loader=loader, held=held, out=out, comm=comm
+        ) as track:
+            track.held = held
+            loop(track, loader, train)
+
+    if stop_at is None:
+        run_threads(1, rank_program)
+    else:
+        with pytest.raises(RankError) as caught:
+            run_threads(1, rank_program)
+        assert isinstance(caught.value.__cause__, SystemExit)
+    return seen
+
+
+def warnings_of(out):
+    return "\n".join(f"{category}: {text}" for category, text in read_warnings(out))
+
+
+def generator(track, loader, train):
+    def endless():
+        for epoch in itertools.count():
+            set_epoch(loader, epoch)
+            yield from loader
+
+    batches = endless()
+    for _ in track.steps(16):
+        train(next(batches))
+
+
+def restarted(track, loader, train, steps=None, by_step=False):
+    batches, epoch = iter(loader), 0
+    for step in steps or track.steps(16):
+        try:
+            batch = next(batches)
+        except StopIteration:
+            epoch += 1
+            set_epoch(loader, step if by_step else epoch)
+            batches = iter(loader)
+            batch = next(batches)
+        train(batch)
+
+
+def restarted_by_step(track, loader, train):
+    restarted(track, loader, train, by_step=True)
+
+
+def restarted_with_own_count(track, loader, train):
+    def steps():
+        while track.held["step"] < 16:
+            yield track.held["step"]
+            track.held["step"] += 1
+
+    restarted(track, loader, train, steps())
+
+
+def enumerated(track, loader, train):
+    for _ in range(6):
+        for i, batch in enumerate(loader, loader.first_batch):
+            train(batch, i)
+            if len(batch) and i == 2:
+                break
+
+
+def epochs(track, loader, train):
+    for epoch in track.epochs(2):
+        if hasattr(loader.sampler, "set_epoch"):
+            set_epoch(loader, epoch)
+        for batch in loader:
+            train(batch)
+
+
+@pytest.mark.parametrize(
+    ("loop", "make"),
+    [
+        (generator, distributed),
+        (generator, stream),
+        (generator, shared),
+        (restarted, distributed),
+        (restarted_by_step, distributed),
+        (restarted_with_own_count, distributed),
+        (enumerated, distributed),
+        (enumerated, shared),
+        (enumerated, prepared),
+    ],
+)
+def test_a_loop_continues_exactly_and_without_a_warning(tmp_path, loop, make):
+    if make is prepared:
+        pytest.importorskip("accelerate")
+    parts = [job(tmp_path / "parts", loop, make, stop_at) for stop_at in (7, 2, None)]
+    assert sum(parts, []) == job(tmp_path / "whole", loop, make)
+    assert not warnings_of(tmp_path / "parts")
+
+
+@pytest.mark.parametrize("shares", [False, True])
+def test_another_batch_size_continues_at_the_same_sample(tmp_path, shares):
+    def sized(size):
+        loader = DataLoader(DATA, size)
+        return lambda comm: hpctrain.share(loader, comm=comm) if shares else loader
+
+    job(tmp_path, epochs, sized(2), stop_at=4)
+    assert job(tmp_path, epochs, sized(4))[0] == ([8, 9, 10, 11],)
+    assert "the batch size was 2 and is 4" in warnings_of(tmp_path)
+
+
+def test_another_data_set_is_named(tmp_path):
+    job(tmp_path, epochs, lambda _: DataLoader(DATA, 4), stop_at=1)
+    job(tmp_path, epochs, lambda _: DataLoader(DATA[:11], 4))
+    assert "changed: loader has changed" in warnings_of(tmp_path)
+    assert "the data set length was 12 and is 11" in warnings_of(tmp_path)
+
+
+@pytest.mark.parametrize("kind", ["given", "shared", "stream"])
+def test_an_order_that_is_not_repeated_is_named(tmp_path, kind):
+    def ordered(order):
+        class Hidden(IterableDataset):
+            def __iter__(self):
+                return iter(order)
+
+        loader = DataLoader(Hidden(), 4) if kind == "stream" else DataLoader(DATA, 4, sampler=order)
+        return lambda comm: hpctrain.share(loader, comm=comm) if kind == "shared" else loader
+
+    job(tmp_path, epochs, ordered(DATA), stop_at=1)
+    job(tmp_path, epochs, ordered(DATA[::-1]))
+    values = "[0, 1, 2, 3] and now begins with [11, 10, 9, 8]"
+    assert ("begins with another batch" if kind == "stream" else values) in warnings_of(tmp_path)
+
+
+def test_a_wrong_epoch_is_named(tmp_path):
+    def loop(track, loader, train):
+        for epoch, _ in enumerate(track.epochs(2)):
+            set_epoch(loader, epoch)
+            for batch in loader:
+                train(batch)
+
+    job(tmp_path, loop, stop_at=4)
+    job(tmp_path, loop)
+    assert "set_epoch(1), and the resumed script has set 0" in warnings_of(tmp_path)
+
+
+ENUMERATE = "for i, x in enumerate(loader):\n train(x)\n "
+REMEDY = "Write enumerate(loader, loader.first_batch)"
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        (ENUMERATE + "if (i + 1) % 4 == 0: optimizer.step()", REMEDY),
+        (ENUMERATE + "t = i / 3\n optimizer.param_groups[0]['lr'] = t", REMEDY),
+        (ENUMERATE + "if i == 9: break", REMEDY),
+        ("for i, x in enumerate(loader, 1): train(x, i)", "loader.first_batch + 1)"),
+        ("b = bar(enumerate(zip(loader, 'abc')))\nfor i, (x, _) in b: train(x, i)", "first_batch"),
+        ("for i, x in zip(range(2), loader): train(x)", "range(2) begins again"),
+        ("for x in islice(loader, 2): train(x)", "Subtract loader.first_batch"),
+        ("b = cycle(loader)\nfor _ in track.steps(4): train(next(b))", "yield from loader"),
+        ("b = iter(loader)\nfor _ in range(2):\n next(b)\n optimizer.step()", "track.steps(n)"),
+        (ENUMERATE + "if i % 100 == 0: print(f'{i}', x.sum().item())", None),
+        (ENUMERATE + "n = 3 * i + len(x)\n track.record(mean=x.sum().item() / (n + 1))", None),
+        (ENUMERATE + "if i % 9 == 8:\n  evaluate(i)\n  model.train()\n  if dry: break", None),
+        ("for i, x in enumerate(loader):\n if i == 1: break", None),
+        ("for x, _ in zip(loader, cycle(track.held)): train(x)", None),
+        ("for _, x in zip(track.steps(2), loader): train(x)", None),
+    ],
+)
+def test_the_first_job_names_a_count_that_would_begin_again(tmp_path, source, expected):
+    def loop(track, loader, train):
+        script = tmp_path / "train.py"
+        script.write_text(source)
+        names = {"track": track, "loader": loader, "train": train, **vars(itertools)}
+        names |= {"optimizer": track.model.optimizer, "bar": lambda items: (x for x in items)}
+        exec(compile(source, script, "exec"), names)  # noqa: S102
+
+    job(tmp_path / "run", loop)
+    found = warnings_of(tmp_path / "run")
+    assert expected in found if expected else not found
