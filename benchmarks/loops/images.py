@@ -224,7 +224,7 @@ def unet(hpctrain: Any, noise: float) -> list[nn.Module]:
     sync = hpctrain.attach(model, optimizer, sync_batchnorm=True)
     sync.track(loader=train_loader, scheduler=scheduler)
     for _ in sync.epochs(4):
-        for number, (image, mask) in enumerate(train_loader):
+        for number, (image, mask) in enumerate(train_loader, train_loader.first_batch):
             model.train()
             found = model(image.to(memory_format=torch.channels_last))
             loss = F.cross_entropy(found, mask) + 1 - dice(found, mask).mean()

@@ -31,7 +31,6 @@ from hpctrain.errors import ConfigError
 from hpctrain.models import norms
 from hpctrain.models.alike import require_alike
 from hpctrain.models.layout import is_channels_last, shaped
-from hpctrain.models.module_state import load_module_state, module_state, persistent_buffers
 from hpctrain.state import CHANNELS_LAST, Counter, State, plain_name
 from hpctrain.transport import gpus
 from hpctrain.transport.communicator import Communicator
@@ -265,6 +264,8 @@ class FlatModel:
     @property
     def buffers(self) -> dict[str, Tensor]:
         """As `persistent_buffers`, of this module."""
+        from hpctrain.models.module_state import persistent_buffers
+
         return persistent_buffers(self.module)
 
     def broadcast(self, comm: Communicator, root: int = 0) -> None:
@@ -295,13 +296,21 @@ class FlatModel:
 
     def state(self) -> State:
         """As `module_state`, of this model, and its `layout`. Local."""
+        from hpctrain.models.module_state import module_state
+
         state = module_state(self.module)
         return State(state.tensors, state.counters | self.layout)
 
     def load_state(self, state: State) -> None:
         """As `load_module_state`, in the stored layout. Local."""
+        from hpctrain.models.module_state import load_module_state
+
         self.take_layout(state.counters)
-        load_module_state(self.module, state)
+        try:
+            load_module_state(self.module, state)
+        except ConfigError as error:
+            remedy = "Resume with the [model] and [data] tables the run was started with."
+            raise ConfigError(f"{error}. {remedy}") from error
 
 
 def all_finite(values: Tensor) -> bool:

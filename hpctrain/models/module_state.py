@@ -227,8 +227,7 @@ def _require_same_names(
     surplus = sorted(stored.keys() - live.keys())
     if missing or surplus:
         raise ConfigError(
-            f"the stored state is not this model's: missing {missing[:3]}, surplus {surplus[:3]}. "
-            "Resume with the model that the run was started with."
+            f"the stored state is not this model's: missing {missing[:3]}, surplus {surplus[:3]}"
         )
 
 
@@ -271,7 +270,7 @@ def _load_entries(
 def _other_shape(name: str, live: Tensor, stored: Placed) -> ConfigError:
     return ConfigError(
         f"{name} has shape {tuple(stored.shape)} in the stored state and {tuple(live.shape)} in "
-        "the model. Resume with the model and the data that the run was started with."
+        "the model"
     )
 
 

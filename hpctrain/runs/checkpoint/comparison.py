@@ -16,6 +16,7 @@ from dataclasses import dataclass
 import torch
 
 from hpctrain.models.checksum import checksums
+from hpctrain.runs.waiting import ended, until
 from hpctrain.state import EXTRA, OWN, OWN_LAYOUT, PER_RANK, Placed, State
 from hpctrain.transport.communicator import Communicator
 
@@ -63,7 +64,7 @@ class Comparison:
     def finish(self) -> dict[str, State]:
         """Return what this rank adds to each part. Collective."""
         if self._thread.is_alive():
-            self._thread.join()
+            until(ended(self._thread), "computing the checksums of a checkpoint")
         if not self._is_summed:  # without a thread, or to raise its error here
             self._sum(on_host=True)
         self._sum(on_host=False)

@@ -19,7 +19,6 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.setting import ExchangeContext
 from hpctrain.models.checksum import checksum
 from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.models.module_state import load_module_state, module_state
 from hpctrain.runs.waiting import told
 from hpctrain.state import State
 from hpctrain.table import WatchdogConfig
@@ -295,6 +294,8 @@ class AttachedModel:
 
     def states(self, name: str) -> dict[str, State]:
         """Local. What a checkpoint holds of this model."""
+        from hpctrain.models.module_state import module_state
+
         model = module_state(self.given)
         model.counters |= self.flat.layout
         return {f"model.{name}": model, f"exchange.{name}": self._owed()}
@@ -305,6 +306,8 @@ class AttachedModel:
         Raises:
             ConfigError: they are of another model or exchange.
         """
+        from hpctrain.models.module_state import load_module_state
+
         self.flat.take_layout(parts[f"model.{name}"].counters)
         load_module_state(self.given, parts[f"model.{name}"])
         self._owe(parts[f"exchange.{name}"])

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from hpctrain.models.module_state import load_module_state, module_state
 from hpctrain.state import State
 from hpctrain.trainer.own_loop.together import each
 from hpctrain.trainer.own_loop.unused import UnusedGradients
@@ -61,6 +60,8 @@ class Model:
 
     def states(self, name: str) -> dict[str, State]:
         """Collective. What a checkpoint holds of it beside the optimizer."""
+        from hpctrain.models.module_state import module_state  # `attach` alone does not need it
+
         return {f"model.{name}": module_state(self.given)}
 
     def load_states(self, name: str, parts: dict[str, State]) -> None:
@@ -69,6 +70,8 @@ class Model:
         Raises:
             ConfigError: it is of another model.
         """
+        from hpctrain.models.module_state import load_module_state
+
         load_module_state(self.given, parts[f"model.{name}"])
 
     def close(self, *, together: bool) -> None:
