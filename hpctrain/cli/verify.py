@@ -36,8 +36,9 @@ def verify(
 ) -> None:
     """Does a script compute the same on N ranks? hpctrain verify -- python train.py --lr 0.1.
 
-    Starts the ranks itself. Names the first thing that differs from one process. Exit code 0, 65 if
-    something differs, 69 if the script cannot be followed.
+    Starts the ranks itself. Names the first thing that differs from one process, and in a tracked
+    script the first that differs after a stop and a resume. Exit code 0, 65 if something differs,
+    69 if the script cannot be followed.
     """
     from hpctrain.errors import UsageError
     from hpctrain.transport.launcher import launch_from_environment
@@ -58,7 +59,8 @@ def _show(report: Report) -> None:
     console = make_console()
     console.print(f"{report.command}: {report.ranks} ranks against one process\n", markup=False)
     show_findings(report.findings, console)
-    if said := report.findings[-1].values.get("said"):
+    if said := next((one.values["said"] for one in report.findings if "said" in one.values), ""):
         console.print("\nIts last words:\n" + said.rstrip(), markup=False, highlight=False)
     last = {0: "the same", 65: "they differ", 69: "the script cannot be followed"}
-    console.print(f"\n{last[report.exit_code]}")
+    has_notes = not report.exit_code and any(one.level == "note" for one in report.findings)
+    console.print(f"\n{last[report.exit_code]}{', apart from the notes' * has_notes}")

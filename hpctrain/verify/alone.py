@@ -19,6 +19,7 @@ from hpctrain.transport.launcher import Launch
 from hpctrain.verify import script, trace
 from hpctrain.verify.compare import compare
 from hpctrain.verify.gradient import Runs
+from hpctrain.verify.hooks import install
 from hpctrain.verify.repeat import Repeater, in_turn, merged
 from hpctrain.verify.trace import Trace
 
@@ -89,7 +90,8 @@ def _repeat(folder: Path, name: str, taken: list[int], limit_s: float, words: li
     parts = [ranks[rank] for rank in taken]
     parts = [in_turn(parts)] if name == "in turn" else parts
     seen = Repeater(parts, batches, ranks[0], shaken=name == "shaken", end=end)
-    script.run(words, seen, own, limit_s)
+    install(seen, own)
+    script.run(words, seen, limit_s)
 
 
 if __name__ == "__main__":

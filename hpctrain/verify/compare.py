@@ -30,7 +30,14 @@ def compare(runs: Runs, again: Sequence[Trace]) -> list[Finding]:
                 return [*(one for one in fine.values() if one.check != found.check), found]
             if found.check not in fine or found.level == "note":
                 fine[found.check] = found
-    return [*fine.values(), *_resumed(runs.ranks, again)]
+    if why := next((one.unfinished for one in runs.ranks if one.unfinished), ""):
+        return [*fine.values(), Finding("followed", "warning", why)]
+    return [*fine.values(), *_second_epoch(runs.ranks[0]), *_resumed(runs.ranks, again)]
+
+
+def _second_epoch(trace: Trace) -> Iterator[Finding]:
+    if sum(one.learnt for one in trace.epochs) == 1:
+        yield Finding("epochs", "note", "not compared: no second pass over a loader was seen")
 
 
 def _stages(runs: Runs, steps: Sequence[Step], alone: Step, trace: Trace) -> Iterator[Finding]:
@@ -55,7 +62,8 @@ def _draws(steps: Sequence[Step]) -> Finding:
                 drawn = True
                 if same := [rank for rank, one in enumerate(before) if before.count(one) > 1]:
                     return fault("same draws", steps[0], ranks=same)
-    return Finding("random draws", "ok", "differ between the ranks" if drawn else "none")
+    text = "differ between the ranks" if drawn else "none from torch's global generator"
+    return Finding("random draws", "ok", text)
 
 
 def _statistics(runs: Runs, steps: Sequence[Step]) -> Finding:
@@ -114,6 +122,8 @@ def _step_size(steps: Sequence[Step], alone: Step, every: Sequence[list[Step]]) 
     often = [mine.schedules, alone.schedules]
     if mine.number and often[0] != often[1] and not mine.accelerated:
         return fault("schedule", mine, ranks=often[0], alone=often[1], lr=mine.lr)
+    if not mine.lr:
+        return Finding("step size", "note", "not compared: the optimizer's groups have no lr")
     text = ", ".join(f"{one:g}" for one in mine.lr[:4])
     if _ratios([mine], [alone]) == {1.0}:
         return Finding("step size", "ok", text)
@@ -177,3 +187,5 @@ def _resumed(ranks: Sequence[Trace], again: Sequence[Trace]) -> Iterator[Finding
                 return
     if after < len(ranks[0].steps):
         yield Finding("resume", "ok", "started again, it goes on as without the stop")
+    else:
+        yield Finding("resume", "note", "not compared: no update has followed its last save")

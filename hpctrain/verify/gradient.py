@@ -15,6 +15,10 @@ from hpctrain.verify.trace import Step, Trace
 
 _ROOM = 10.0
 """What counts as a difference: so many times what rounding does."""
+_NOT_WHOLE = (
+    "; not compared with one process that has all samples, which draws other random numbers or "
+    "computes another loss"
+)
 Gradient = Sequence[Tensor]
 
 
@@ -85,7 +89,7 @@ def gradient(runs: Runs, steps: Sequence[Step]) -> Finding:
         scaled = not runs.off(step.gradient, exact, factor)
         found = _scaled(step, factor, exact) if scaled else _wrong(runs, step, exact)
     if found is None and len(own) == ranks and not first.synced:
-        found = _wrong(runs, step, _mean(own, _weights(steps)))
+        found = _wrong(runs, step, _mean(own, _weights(runs, steps)))
     if found is None:
         errors = (one.error for one in (*runs.parts, runs.whole) if one.error)
         why = next(errors, "its data come neither from a DataLoader nor from numbers that it seeds")
@@ -102,13 +106,13 @@ def _of_parts(
     exact: Gradient | None,
 ) -> Finding | None:
     """Against the mean of the ranks' own gradients, each weighted by what its loss counts."""
-    step, ranks, weights = steps[0], len(own), _weights(steps)
+    step, ranks, weights = steps[0], len(own), _weights(runs, steps)
     mine, mean = step.gradient, _mean(own, weights)
     grows = whole is not None and length(whole) > ranks**0.5 * length(mean)
     factor = _factor(mine, mean) if runs.off(mine, mean) else 1.0
     if not runs.off(mine, mean, factor):
         if abs(factor - ranks) < 0.01 and (grows or step.sums):
-            return Finding("gradient", "ok", "the sum over all samples, as the loss is one")
+            return Finding("gradient", "note", f"the sum of the ranks' own gradients{_NOT_WHOLE}")
         if abs(factor - 1) > 0.01:
             return _scaled(step, factor, mean)
         if step.sums and (grows or whole is None):
@@ -126,7 +130,7 @@ def _of_parts(
                 "and a checkpoint has the statistics of rank 0's",
                 "nn.SyncBatchNorm.convert_sync_batchnorm(model), where ranks have few samples",
             )
-        return Finding("gradient", "ok", "the mean over all samples")
+        return Finding("gradient", "note", f"the mean of the ranks' own gradients{_NOT_WHOLE}")
     if len({*weights}) > 1 and not runs.off(mine, _mean(own, [1.0] * ranks)):
         at = runs.off(mine, mean)[0]
         here, there = length([mine[at]]), length([mean[at]])
@@ -161,8 +165,12 @@ def _losses(steps: Sequence[Step], in_turn: bool) -> list[float]:
     return [sum(some) / len(some) for some in zip(*(one.losses for one in steps), strict=False)]
 
 
-def _weights(steps: Sequence[Step]) -> list[float]:
-    """How much each rank's loss counts."""
+def _weights(runs: Runs, steps: Sequence[Step]) -> list[float]:
+    """How much each rank's loss counts: the script's own divisor, its targets or its samples."""
+    divisors = [part.steps[steps[0].number].divisors for part in runs.parts]
+    counts = [same for same in zip(*divisors, strict=False) if len({*same}) > 1 and min(same) > 0]
+    if counts and not steps[0].sums:
+        return [sum(of_rank) for of_rank in zip(*counts, strict=True)]
     return [1.0 if step.sums else step.counted or float(step.rows) for step in steps]
 
 

@@ -5,12 +5,10 @@ The process belongs to `verify`. It runs this one script and ends, so nothing is
 
 from __future__ import annotations
 
-import hashlib
 import inspect
-import os
 import random
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +25,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import hpctrain
+from hpctrain.verify.files import divert_files, instead
 from hpctrain.verify.record import CannotFollow, ScriptRecorder
 
 _AROUND = ("DistributedDataParallel", "DataParallel", "OptimizedModule")
@@ -46,18 +45,12 @@ def install(seen: ScriptRecorder, folder: Path) -> None:
     _masks(seen)
     _gradients(seen)
     _seeds(seen)
-    _files(seen, folder)
+    divert_files(seen, folder)
     _entry_points(seen)
     _before(LRScheduler, "step", lambda *_, **__: seen.schedule())
     _before(ReduceLROnPlateau, "step", lambda _, metrics, *__, **___: seen.plateau(metrics))
     register_optimizer_step_pre_hook(seen.begin_step)
     register_optimizer_step_post_hook(lambda one, *_: seen.end_step(one))
-
-
-def _instead(owner: Any, name: str, make: Callable[[Any], Any]) -> None:
-    """Put a function in the place of one that it calls."""
-    original = getattr(owner, name)
-    setattr(owner, name, wraps(original)(make(original)))
 
 
 def _before(owner: Any, name: str, tell: Callable[..., None]) -> None:
@@ -70,7 +63,7 @@ def _before(owner: Any, name: str, tell: Callable[..., None]) -> None:
 
         return function
 
-    _instead(owner, name, telling)
+    instead(owner, name, telling)
 
 
 def _entry_points(seen: ScriptRecorder) -> None:
@@ -92,11 +85,11 @@ def _loaders(seen: ScriptRecorder) -> None:
 
         return __iter__
 
-    _instead(DataLoader, "__iter__", here)
-    _instead(DataLoader, "__len__", lambda f: lambda one: seen.length(partial(f, one)))
+    instead(DataLoader, "__iter__", here)
+    instead(DataLoader, "__len__", lambda f: lambda one: seen.length(partial(f, one)))
     each: Any = _BaseDataLoaderIter
-    _instead(each, "_next_index", lambda f: lambda one: seen.places(one, partial(f, one)))
-    _instead(each, "__next__", lambda f: lambda one: seen.batch(one, partial(f, one)))
+    instead(each, "_next_index", lambda f: lambda one: seen.places(one, partial(f, one)))
+    instead(each, "__next__", lambda f: lambda one: seen.batch(one, partial(f, one)))
 
 
 def _models(seen: ScriptRecorder) -> None:
@@ -122,7 +115,7 @@ def _models(seen: ScriptRecorder) -> None:
 
         return __call__
 
-    _instead(nn.Module, "__call__", called)
+    instead(nn.Module, "__call__", called)
 
 
 def _masks(seen: ScriptRecorder) -> None:
@@ -145,8 +138,8 @@ def _masks(seen: ScriptRecorder) -> None:
         return function
 
     for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout"):
-        _instead(functional, name, keeping)
-    _instead(functional, "scaled_dot_product_attention", attending)
+        instead(functional, name, keeping)
+    instead(functional, "scaled_dot_product_attention", attending)
 
 
 def _gradients(seen: ScriptRecorder) -> None:
@@ -172,10 +165,10 @@ def _gradients(seen: ScriptRecorder) -> None:
 
     _before(Tensor, "backward", lambda loss, *_, **__: seen.backward(loss))
     for name in ("clip_grad_norm_", "clip_grad_value_"):
-        _instead(nn.utils, name, clipping)
+        instead(nn.utils, name, clipping)
         setattr(nn.utils.clip_grad, name, getattr(nn.utils, name))
     for name in ("cross_entropy", "nll_loss"):
-        _instead(functional, name, counting)
+        instead(functional, name, counting)
 
 
 def _seeds(seen: ScriptRecorder) -> None:
@@ -185,39 +178,4 @@ def _seeds(seen: ScriptRecorder) -> None:
         def seeding(seed: Any, which: str = f"{library.__name__}.{name}") -> Any:
             return lambda *args, **kwargs: seed(*seen.seed(which, args), **kwargs)
 
-        _instead(library, name, seeding)
-
-
-def _files(seen: ScriptRecorder, folder: Path) -> None:
-    """What the script saves lies aside, and is found there; a person's own files stay."""
-    folder.mkdir(exist_ok=True)
-
-    def aside(file: Any) -> str:
-        return str(folder / hashlib.sha256(os.path.abspath(file).encode()).hexdigest()[:16])
-
-    def has(file: Any) -> bool:
-        return isinstance(file, str | os.PathLike) and os.access(aside(file), os.R_OK)
-
-    def saving(save: Any) -> Any:
-        def function(what: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-            if isinstance(f, str | os.PathLike):
-                f = aside(f)
-                seen.trace.saved[f] = len(seen.trace.steps)
-            return save(what, f, *args, **kwargs)
-
-        return function
-
-    def loading(load: Any) -> Any:
-        def function(f: Any, *args: Any, **kwargs: Any) -> Any:
-            if has(f):
-                f = aside(f)
-                seen.trace.loaded = seen.trace.loaded or f
-            return load(f, *args, **kwargs)
-
-        return function
-
-    _instead(torch, "save", saving)
-    _instead(torch, "load", loading)
-    asked: Any = ((os.path, "exists"), (os.path, "isfile"), (Path, "exists"), (Path, "is_file"))
-    for owner, name in asked:
-        _instead(owner, name, lambda f: lambda file, **how: has(file) or f(file, **how))
+        instead(library, name, seeding)

@@ -1,28 +1,27 @@
-"""One of the ranks: `python -m hpctrain.verify.rank FOLDER STEPS SECONDS train.py --lr 0.1`."""
+"""One of the ranks: `python -m hpctrain.verify.rank FOLDER STEPS EPOCH SECONDS train.py`."""
 
 from __future__ import annotations
 
+import json
 import os
 import sys
-import time
+from itertools import pairwise
 from pathlib import Path
 
 from hpctrain.launch import ddp
 from hpctrain.transport.launcher import launch_from_environment
 from hpctrain.verify import script, trace
+from hpctrain.verify.hooks import install
 from hpctrain.verify.record import ScriptRecorder
 
 _LOSSY = ("delayed", "few_bits", "powersgd", "quantise", "topk.running")
 """Exchanges that do not send the whole gradient."""
-_OTHERS_S = 30.0
-"""How long a rank that has written its trace waits for the others: a launcher ends them with it.
-
-After an error a tenth of it: then they may wait for this rank.
-"""
+_TRACKED = ("hpctrain.trainer.own_loop.tracking", "hpctrain.callbacks.followed")
+"""Modules that are loaded only by a script that is tracked."""
 
 
-def main(folder: Path, steps: int, limit_s: float, words: list[str]) -> None:
-    """Collective. Set what torch.distributed reads, and record the script."""
+def main(folder: Path, steps: int, epoch: int, limit_s: float, words: list[str]) -> None:
+    """Record so many updates of the script, `epoch` of them in an epoch. Collective."""
     launch = launch_from_environment()
     os.environ.update(ddp.variables(launch, folder, words))
     rank, size = launch.rank, launch.size or 1
@@ -33,17 +32,27 @@ def main(folder: Path, steps: int, limit_s: float, words: list[str]) -> None:
             trace.write(seen.batches, folder / f"batches-{rank}")
         except Exception as error:  # of whatever kind: pickle meets the script's own classes
             seen.trace.error = f"its batches cannot be copied: {error}"
-        trace.write(seen.trace, folder / f"rank-{rank}")
-        until_s = time.monotonic() + (_OTHERS_S / 10 if seen.trace.error else _OTHERS_S)
-        others = [folder / f"rank-{one}" for one in range(size)]
-        while time.monotonic() < until_s and not all(one.exists() for one in others):
-            time.sleep(0.02)
-        script.leave(bool(seen.trace.error))
+        made = len(seen.updated_s)
+        is_short = 0 < made < steps and not (seen.trace.error or seen.trace.unfinished)
+        if is_short:
+            seen.trace.unfinished = (
+                f"the script ends after {made} of {steps} updates: let it train for longer, or "
+                "give a smaller --steps"
+            )
+        if rank == 0:
+            facts = {
+                "is_short": is_short,
+                "is_tracked": any(one in sys.modules for one in _TRACKED),
+                "update_s": min((b - a for a, b in pairwise(seen.updated_s)), default=0.0),
+                "passes": max(len(seen.trace.steps[0].losses), 1) if made else 1,
+            }
+            (folder / "facts.json").write_text(json.dumps(facts))
+        script.end_rank(seen.trace, folder, rank, size)
 
-    first = max(steps - 2, 1) if folder.name == "once" else steps
-    seen = ScriptRecorder(steps, first, values=rank == 0, end=end)
-    script.run(words, seen, folder.parent / "saved", limit_s)
+    seen = ScriptRecorder(steps, epoch, values=rank == 0, end=end)
+    install(seen, folder.parent / "saved")
+    script.run(words, seen, limit_s)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), sys.argv[4:])
+    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]), sys.argv[5:])

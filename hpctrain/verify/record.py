@@ -26,6 +26,7 @@ from hpctrain.verify.trace import Epoch, Pass, Step, Trace, Update, script_line
 
 _LOOKED_AT = 2
 """Batches of a pass that trains nothing."""
+_ARITHMETIC = ("DivBackward", "MulBackward", "AddBackward", "SubBackward", "NegBackward")
 _LONGEST = 5_000_000
 """Samples of an epoch, whose order is looked at to its end."""
 
@@ -52,6 +53,8 @@ class ScriptRecorder:
         """Whether a model computes at present."""
         self.moved_s = time.monotonic()
         """When it was last heard of."""
+        self.updated_s: list[float] = []
+        """When the first optimizer made each of its updates."""
         self.end = end
         self._steps, self._of_epoch, self._values, self._step = steps, epoch, values, Step()
         self._models: list[nn.Module] = []
@@ -132,6 +135,14 @@ class ScriptRecorder:
         self.trace.seeds.setdefault(which, []).append(given)
         return given
 
+    def saved(self, file: str, name: str) -> None:
+        """Note a file that the script saves."""
+        self.trace.saved[file] = len(self.trace.steps)
+
+    def loaded(self, file: str) -> None:
+        """Note the first of these files that the script loads."""
+        self.trace.loaded = self.trace.loaded or file
+
     # Models and losses.
 
     @torch.no_grad()
@@ -188,6 +199,7 @@ class ScriptRecorder:
         step.losses.append(float(loss.detach().sum()))
         step.given += self._waiting.pop(0) if self._waiting else 0
         step.sums |= sums_over_batch(loss)
+        step.divisors += _divisors(loss.grad_fn)
 
     @torch.no_grad()
     def count(self, input: Tensor, target: Tensor, **how: Any) -> None:  # noqa: A002 - torch's
@@ -247,7 +259,7 @@ class ScriptRecorder:
         if not step.losses and self.trace.steps:  # another optimizer after the same backward pass
             last = vars(self.trace.steps[-1])
             of_pass = ("lines", "losses", "counted", "rows", "given", "sums", "draws", "masked")
-            vars(step).update({name: copy.copy(last[name]) for name in of_pass})
+            vars(step).update({name: copy.copy(last[name]) for name in (*of_pass, "divisors")})
         step.lines["step"], step.averages = script_line(), hasattr(optimizer, "synchronize")
         step.names = [self._names.get(id(p), f"parameter {n}") for n, p in enumerate(parameters)]
         step.before = [sketch(one) for one in parameters]
@@ -283,6 +295,8 @@ class ScriptRecorder:
         self._step = Step(len(self.trace.steps))
         self._first = self._first or optimizer
         self._turns += optimizer is self._first
+        if optimizer is self._first:
+            self.updated_s.append(time.monotonic())
         if self._left() <= 0:
             self.end()
 
@@ -309,6 +323,19 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 def settings_of(group: dict[str, Any]) -> dict[str, Any]:
     """Local."""
     return {name: value for name, value in group.items() if name != "params"}
+
+
+def _divisors(node: Any, depth: int = 0) -> list[float]:
+    """The constants that divide a loss or its terms, read from the end of its graph."""
+    name = type(node).__name__
+    if depth > 8 or not name.startswith(_ARITHMETIC):
+        return []
+    inputs = [one for one, _ in node.next_functions]
+    found = [number for one in inputs for number in _divisors(one, depth + 1)]
+    if name.startswith("Div") and not any(inputs[1:]):
+        divisor = torch.as_tensor(node._saved_other)
+        found += [float(divisor)] if divisor.numel() == 1 else []
+    return found
 
 
 def _gradient(parameter: Tensor) -> Tensor:

@@ -66,4 +66,7 @@ def _inputs(ranks: Sequence[Trace], number: int) -> Finding:
     if same and (not constant or all(one == losses[0] for one in losses)):
         return fault("same samples", steps[0], ranks=same)
     rows = sum(step.given or step.rows for step in steps)
+    if constant or not all(inputs):
+        why = "the model's inputs do not show whether the ranks have different samples"
+        return Finding("samples", "note", f"not compared: {why}")
     return Finding("samples", "ok", f"{rows:,} at an update, others on each rank")

@@ -10,26 +10,46 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Protocol
 
+from hpctrain.errors import EXIT_STOPPED
 from hpctrain.transport.stacks import thread_stacks
-from hpctrain.verify.hooks import install
-from hpctrain.verify.record import CannotFollow, ScriptRecorder
-from hpctrain.verify.trace import script_line
+from hpctrain.verify.record import CannotFollow
+from hpctrain.verify.trace import Trace, script_line, write
 
 _OURS = (str(Path(__file__).parent), "<frozen runpy>", runpy.__file__)
+_OTHERS_S = 30.0
+"""How long a rank that has written its trace waits for the others: a launcher ends them with it.
+
+After an error a tenth of it: then they may wait for this rank.
+"""
 
 
-def run(words: Sequence[str], seen: ScriptRecorder, folder: Path, limit_s: float) -> None:
+class Recorder(Protocol):
+    """Records a script, and ends its process."""
+
+    moved_s: float
+    """When the script last made progress."""
+    end: Callable[[], None]
+
+    @property
+    def trace(self) -> Trace:
+        """What was recorded."""
+
+    @property
+    def almost_done(self) -> bool:
+        """Whether the updates so far can be compared even if the script fails now."""
+
+
+def run(words: Sequence[str], seen: Recorder, limit_s: float) -> None:
     """Local. Run `train.py --lr 0.1` or `-m package.train`, and note in the trace how it ended.
 
     Args:
         words: The script and its arguments.
         seen: Hears of its steps.
-        folder: For the files that it saves.
         limit_s: After so long without a step it has not ended, and never will.
     """
     end = seen.end
-    install(seen, folder)
     threading.Thread(target=_watch, args=(seen, end, limit_s), daemon=True).start()
     try:
         if words[0] == "-m":
@@ -43,15 +63,36 @@ def run(words: Sequence[str], seen: ScriptRecorder, folder: Path, limit_s: float
     except CannotFollow as reason:
         seen.trace.error = str(reason)
     except BaseException as error:
-        if not (isinstance(error, SystemExit) and not error.code) and not seen.almost_done:
-            frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-            said = f"{type(error).__name__}: {error}".splitlines()[0]
-            seen.trace.error = f"it ends at {script_line(frames[-1])} with {said}"
-            if frames[-1].f_code.co_filename.startswith(_OURS[0]):
-                traceback.print_exc()
-            else:
-                seen.trace.raised.append((time.monotonic(), _as_without_us(error)))
+        if not (isinstance(error, SystemExit) and error.code in (None, 0, EXIT_STOPPED)):
+            _note(error, seen)
     end()
+
+
+def _note(error: BaseException, seen: Recorder) -> None:
+    """Write the script's error into the trace."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    said = f"{type(error).__name__}: {error}".splitlines()[0]
+    text = f"it ends at {script_line(frames[-1])} with {said}"
+    if seen.almost_done:
+        seen.trace.unfinished = (
+            f"the last updates were not compared: after a shortened epoch {text}"
+        )
+        return
+    seen.trace.error = text
+    if frames[-1].f_code.co_filename.startswith(_OURS[0]):
+        traceback.print_exc()
+    else:
+        seen.trace.raised.append((time.monotonic(), _as_without_us(error)))
+
+
+def end_rank(trace: Trace, folder: Path, rank: int, size: int) -> None:
+    """Write this rank's trace, wait for those of the others, and end the process. Collective."""
+    write(trace, folder / f"rank-{rank}")
+    until_s = time.monotonic() + (_OTHERS_S / 10 if trace.error else _OTHERS_S)
+    others = [folder / f"rank-{one}" for one in range(size)]
+    while time.monotonic() < until_s and not all(one.exists() for one in others):
+        time.sleep(0.02)
+    leave(bool(trace.error))
 
 
 def _as_without_us(error: BaseException) -> str:
@@ -71,7 +112,7 @@ def leave(code: int = 0) -> None:
     os._exit(code)
 
 
-def _watch(seen: ScriptRecorder, end: Callable[[], None], limit_s: float) -> None:
+def _watch(seen: Recorder, end: Callable[[], None], limit_s: float) -> None:
     while time.monotonic() - seen.moved_s < limit_s:
         time.sleep(0.5)
     frame = thread_stacks()[threading.main_thread().ident or 0][0]

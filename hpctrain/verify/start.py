@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -11,12 +12,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
 import hpctrain
 from hpctrain.doctor.finding import Finding, worst
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError, UsageError
 from hpctrain.launch.here import launcher
-from hpctrain.trainer.own_loop.variables import OUT
+from hpctrain.trainer.own_loop.variables import OUT, WALLTIME
 
 _LEAVES_S = 60.0
 
@@ -44,7 +46,7 @@ class Report:
 def verify(
     words: Sequence[str], ranks: int, steps: int, limit_s: float, again: Sequence[str] = ()
 ) -> Report:
-    """Local. Run a script on so many ranks, for so many updates, and then in one process.
+    """Compare a script on several ranks with one process, and rehearse its resume. Local.
 
     Args:
         words: As it is started without a launcher.
@@ -61,29 +63,60 @@ def verify(
     environment = os.environ | {"TORCHDYNAMO_DISABLE": "1", "WANDB_MODE": "disabled"}
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
     environment.setdefault("OMP_NUM_THREADS", str(max(cores // ranks, 1)))
+    for name in (WALLTIME, "SLURM_JOB_END_TIME"):  # a rehearsal stops where verify says
+        environment.pop(name, None)
     with tempfile.TemporaryDirectory(prefix="hpctrain-verify-") as name:
         folder = Path(name)
         launch, by_launcher = launcher(ranks)
-        by_launcher[OUT] = str(folder / "run")
 
-        def on_ranks(where: str, updates: int, more: Sequence[str]) -> str:
-            module = ["hpctrain.verify.rank", str(folder / where), str(updates), str(limit_s)]
-            command = [*launch, *python, "-m", *module, *script, *more]
-            traces = [folder / where / f"rank-{rank}" for rank in range(ranks)]
-            return _run(command, environment | by_launcher, folder, traces)
+        def on_ranks(module: str, where: Path, more: Sequence[object], **variables: str) -> str:
+            command = [
+                *launch,
+                *python,
+                "-m",
+                f"hpctrain.verify.{module}",
+                *map(str, (where, *more)),
+            ]
+            traces = [where / f"rank-{rank}" for rank in range(ranks)]
+            own = environment | by_launcher | {OUT: variables[OUT]}  # the user's hash seed stays
+            return _run(command, variables | own, folder, traces)
 
-        said = on_ranks("once", steps, ())
-        if any((folder / "saved").glob("*")):
-            on_ranks("again", 2, again)
-        module = ["hpctrain.verify.alone", name, str(ranks), str(limit_s)]
-        command = [*python, "-m", *module, *script]
+        def record(where: str, updates: int, epoch: int, *more: str) -> str:
+            arguments = [updates, epoch, limit_s, *script, *more]
+            return on_ranks("rank", folder / where, arguments, **{OUT: str(folder / "run")})
+
+        said = record("once", steps, max(steps - 2, 1))
+        if _facts(folder).get("is_short"):  # it has a single epoch, which must give all updates
+            for made in ("once", "run", "saved"):
+                shutil.rmtree(folder / made, ignore_errors=True)
+            said = record("once", steps, steps)
+        facts = _facts(folder)
+        if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
+            record("again", 2, 2, *again)
+        command = [*python, "-m", "hpctrain.verify.alone", name, str(ranks), str(limit_s), *script]
         more = _run(command, environment, folder, [folder / "found.json"])
         if not (folder / "found.json").exists():
             raise BackendError(f"the comparison has failed:\n{said}{more}")
         findings = [Finding(**one) for one in json.loads((folder / "found.json").read_text())]
-    if findings[-1].check == "followed":
-        findings[-1].values.setdefault("said", said)
+        if findings[-1].check == "followed":
+            findings[-1].values.setdefault("said", said)
+        elif again and worst(findings) != "fault" and findings[-1].check != "resume":
+            why = "with --again the script loads no file that it has saved with torch.save"
+            findings.append(Finding("resume", "note", f"not compared: {why}"))
+        if facts.get("is_tracked"):
+            from hpctrain.verify.rehearsal import rehearse
+
+            def job(where: Path, variables: dict[str, str]) -> str:
+                return on_ranks("job", where, [limit_s, *script], **variables)
+
+            findings += rehearse(job, folder, ranks, facts["update_s"], facts["passes"])
     return Report(" ".join(words), ranks, tuple(findings))
+
+
+def _facts(folder: Path) -> dict[str, Any]:
+    """What rank 0 has learnt about the script; nothing if it was killed."""
+    file = folder / "once" / "facts.json"
+    return dict(json.loads(file.read_text())) if file.exists() else {}
 
 
 def _divided(words: Sequence[str]) -> tuple[list[str], list[str]]:

@@ -82,6 +82,8 @@ class Step:
     counted: float = 0.0
     """Targets that the losses counted; 0 where no such loss was seen."""
     losses: list[float] = field(default_factory=list)
+    divisors: list[float] = field(default_factory=list)
+    """Numbers by which the script has divided its losses, such as the count of a mask."""
     sums: bool = False
     """Whether a loss seems to be a sum over the batch."""
     draws: list[list[tuple[str, str]]] = field(default_factory=list)
@@ -123,6 +125,8 @@ class Trace:
     epochs: list[Epoch] = field(default_factory=list)
     error: str = ""
     """Why it ended early."""
+    unfinished: str = ""
+    """Why the last updates are missing, where the earlier ones can be compared."""
     raised: list[tuple[float, str]] = field(default_factory=list)
     """When, and the script's own error as Python shows it."""
     replaced: int = 0
@@ -165,10 +169,15 @@ def read(path: Path, **where: Any) -> Any:
     return torch_load(path, weights_only=False, **where)
 
 
+def is_script(file: str) -> bool:
+    """Whether a source file is the user's own, and no library's. Local."""
+    return not file.startswith(_LIBRARIES)
+
+
 def script_line(frame: FrameType | None = None) -> str:
     """Where the script is at present, as "train.py:31": the innermost line that is no library's."""
     frame = frame or sys._getframe(1)
-    while frame is not None and frame.f_code.co_filename.startswith(_LIBRARIES):
+    while frame is not None and not is_script(frame.f_code.co_filename):
         frame = frame.f_back
     if frame is None:
         return "the script"
