@@ -136,6 +136,9 @@ class JobRecorder:
             if self._tracking is not None:
                 self.end()  # a second training; the scratch run folder holds one
             self._tracking, self._given = tracking, dict(objects)
+            for number, model in enumerate(models):  # a trainer may hold them out of sight
+                self._given.setdefault(f"model{number or ''}", model.given)
+                self._given.setdefault(f"optimizer{number or ''}", model.optimizer)
             create(tracking, comm, models, objects, *a, **k)
 
         return __init__
@@ -219,7 +222,7 @@ def _seed(seed: int) -> None:
     """Seed what the script leaves unseeded, so that two starts can be compared."""
     torch.manual_seed(seed)
     random.seed(seed)
-    np.random.seed(seed)
+    np.random.seed(seed)  # noqa: NPY002 - scripts draw from the global generator
     seeds = itertools.count(seed << 20)
 
     def seeding(create: Any) -> Any:

@@ -40,7 +40,7 @@ _ITEMS = 2000
 _DEPTH = 8
 _OF_LIBRARIES = (
     "optimizer", "optimizers", "optim", "lr_scheduler", "scheduler", "scaler", "accelerator",
-    "callbacks", "callback_handler", "dataset", "sampler", "batch_sampler", "generator",
+    "callbacks", "callback_handler", "model", "dataset", "sampler", "batch_sampler", "generator",
 )  # fmt: skip
 """The attributes through which the walk passes a library's object, such as a trainer."""
 _OF_MODULES = frozenset(vars(nn.Module()))
@@ -136,16 +136,25 @@ def _tensor(tensor: Tensor) -> Value:
 def script_variables() -> Iterator[tuple[str, Any]]:
     """Yield the variables of the script's functions that are running, and of its modules. Local."""
     frames, frame = [], sys._getframe()
-    while frame.f_back:
+    while frame.f_back and frame.f_globals.get("__name__") != "runpy":
         frame = frame.f_back
         if is_script(frame.f_code.co_filename):
             frames.append(frame)
     for frame in reversed(frames):
         yield from [*frame.f_locals.items()]
-    for name, module in [*sys.modules.items()]:
-        if type(module) is ModuleType and is_script(vars(module).get("__file__") or "<"):
-            prefix = "" if name == "__main__" else f"{name}."
-            yield from [(prefix + key, one) for key, one in vars(module).items()]
+    for name, module in _own_modules(len(sys.modules)):
+        prefix = "" if name == "__main__" else f"{name}."
+        yield from [(prefix + key, one) for key, one in vars(module).items()]
+
+
+@cache
+def _own_modules(imported: int) -> list[tuple[str, ModuleType]]:
+    """The script's modules; they are looked for again when more have been `imported`."""
+    return [
+        (name, module)
+        for name, module in [*sys.modules.items()]
+        if type(module) is ModuleType and is_script(vars(module).get("__file__") or "<")
+    ]
 
 
 @cache
@@ -179,7 +188,7 @@ class Walk:
                 while name in named and named[name] is not one:
                     name += "'"
                 named[name] = one
-        for some in (named, {name: one for name, one in given.items() if name not in named}):
+        for some in (named, {name + "'" * (name in named): one for name, one in given.items()}):
             self._queue.extend(
                 (name, one, name, "variable", False, 0) for name, one in some.items()
             )
@@ -194,7 +203,8 @@ class Walk:
             if id(one) in self._seen or depth > _DEPTH:
                 return
             self._seen[id(one)] = one
-            given |= id(one) in self._given
+            inner = one._modules.get("module") if isinstance(one, nn.Module) else None  # of DDP
+            given |= id(one) in self._given or (inner is not None and id(inner) in self._given)
             if not is_generator:
                 for step, part, *held in self._parts(path, one, owner, kind):
                     self._queue.append((path + step, part, held[0], held[1], given, depth + 1))

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from hpctrain.verify.live import Leaf, Snapshot, distance
 
-_ORDER = ("object", "hook", "generator", "variable", "attribute", "data")
+_ORDER = ("object", "hook", "generator", "attribute", "variable", "data")
 _SHOWN = 5
 
 
@@ -20,6 +20,8 @@ class Lost(NamedTuple):
     resumed: Leaf
     is_constant: bool = False
     """Whether training does not change it, so that each start creates it differently."""
+    is_index: bool = False
+    """Whether it is a count that exists only inside the loop, as that of `enumerate`."""
 
     @property
     def name(self) -> str:
@@ -46,15 +48,21 @@ def differing(straight: Snapshot, resumed: Snapshot, tolerance: float = 0.0) -> 
     ]
 
 
-def one_per_owner(lost: Iterable[Lost], without: Collection[str] = ()) -> list[Lost]:
-    """Keep the most telling value of each owner, objects before plain variables. Local."""
+def one_per_owner(lost: Iterable[Lost]) -> list[Lost]:
+    """Keep one value of each owner, the likeliest causes first. Local."""
+
+    def place(one: Lost) -> tuple[int, bool, bool]:
+        leaf = one.straight
+        return (
+            _ORDER.index(leaf.kind),
+            one.name != one.path,
+            leaf.is_array == (leaf.kind == "object"),
+        )
+
     found: dict[str, Lost] = {}
-    for one in sorted(
-        lost, key=lambda one: (_ORDER.index(one.straight.kind), one.straight.is_array)
-    ):
+    for one in sorted(lost, key=place):
         is_single = one.straight.kind in ("attribute", "data") and "[" not in one.path
-        if one.straight.owner not in without:
-            found.setdefault(one.path if is_single else one.straight.owner, one)
+        found.setdefault(one.path if is_single else one.straight.owner, one)
     return [*found.values()]
 
 
@@ -105,9 +113,17 @@ def _remedy(lost: Lost) -> str:
             "seed {names} from the step at every step, or pass track an object whose state_dict() "
             "and load_state_dict() get and set the generator's state"
         )
-    if lost.path.endswith(".__len__()") or "[" in lost.path:
-        return f"pass {owner} in a dictionary that the loop uses: track(..., state=state)"
+    inside = lost.path.removeprefix(owner)
+    if inside.startswith("['"):
+        return f"add {keyword}={owner} to track(...), which saves a dictionary"
+    if inside.startswith(".") and inside != ".__len__()":
+        return (
+            f"give the class of {owner} a state_dict() and a load_state_dict(), and add "
+            f"{keyword}={owner} to track(...)"
+        )
+    if lost.is_index:
+        return "count {names} from where the epoch resumes: enumerate(loader, loader.batch)"
     return (
         "keep {names} in a dictionary that the loop reads and writes, and add it: "
-        "track(..., state=state). For a batch index, write enumerate(loader, loader.batch)"
+        "track(..., state=state)"
     )

@@ -67,7 +67,6 @@ def compare_jobs(straight: Sequence[Job], jobs: Sequence[Sequence[Job]]) -> list
         text = f"resumed after update {done}, {what}"
         return [first.fault("", text, made + 1, values)]
     lost = one_per_owner(one for rank in ranks for one in rank.lost if one.straight.kind != "data")
-    lost = [one for one in lost if not one.is_constant or one.straight.kind != "variable"]
     found = [_agreement(ranks)]
     if lost:
         text = f"lost at the stop, without an effect on the compared updates: {listed(lost)}"
@@ -162,7 +161,7 @@ class _Rank:
             # What the loop assigns before it reads it is not lost. A loop index appears only now.
             lost = [one for one in lost if one.path in paths or one.path not in job.made[0].state]
             lost += [
-                one
+                one._replace(is_index=True)
                 for one in then
                 if one.path not in job.at_start and type(one.resumed.value.exact) is int
                 and one.path in before and one.path == one.straight.owner
@@ -174,7 +173,8 @@ class _Rank:
         # An input may be computed from the weights, and then it has their rounding.
         limit = self._tolerance + _JUMP * self.drift
         if len(here.inputs) != len(there.inputs):
-            yield "batches", _both("the number of the model's inputs", *map(len, (here.inputs, there.inputs)))  # fmt: skip
+            counts = len(here.inputs), len(there.inputs)
+            yield "batches", _both("the number of the model's inputs for this update", *counts)
         for mine, other in zip(here.inputs, there.inputs, strict=False):
             if distance(mine, other) > limit:
                 yield "batches", _both("the batch that the model gets", mine.text, other.text)
@@ -224,6 +224,7 @@ class _Rank:
                     found.is_constant for found in self.lost if found.path == one.path
                 )
                 if one.path in stays and not is_constant:
+                    self.lost.append(one)
                     return "state", str(one)
         return None
 
@@ -234,7 +235,8 @@ class _Rank:
         return Finding(
             _CHECK,
             "warning",
-            f"not rehearsed: two starts differ before any stop. At update {self.compared + 1}, {text}",
+            f"not rehearsed: two starts differ before any stop. At update {self.compared + 1}, "
+            f"{text}",
             "seed every generator that the script creates, and let no clock or file of an earlier "
             "start decide what is trained",
             {"update": self.compared + 1},
@@ -245,8 +247,11 @@ class _Rank:
         lost = one_per_owner(self.lost)
         if what:
             rank = f" on rank {self.number}" * bool(self.number)
-            text = f"{values['line']}, update {update}{rank}, after a stop at update {self.stops[-1]}: {text}"
-        if others := [one for one in lost if f": {one.name} is " not in text]:
+            place = f"{values['line']}, update {update}{rank}"
+            text = f"{place}, after a stop at update {self.stops[-1]}: {text}"
+        named = self.lost[-1].straight.owner if what == "state" else ""
+        lost.sort(key=lambda one: one.straight.owner != named)
+        if others := [one for one in lost if one.straight.owner != named]:
             text += f". Lost at the stop: {listed(others)}"
         fixes = [remedies(lost)] * bool(lost)
         if not lost or (what == "batches" and all(one.straight.kind == "variable" for one in lost)):

@@ -118,3 +118,14 @@ def test_what_cannot_be_followed_is_not_passed(tmp_path):
     found = verified(script, tmp_path)
     assert found["exit_code"] == 69
     assert "computes the loss several times" in found["findings"][-1]["text"]
+
+
+def test_a_forgotten_average_is_named_in_a_scratch_run_folder(tmp_path):
+    script = tmp_path / "train.py"
+    text = (ROOT / "tests/verify/tracked.py").read_text()
+    script.write_text(text.replace("sys.argv[1:]", '["long", "average"]'))
+    found = verified(script, tmp_path)
+    last = found["findings"][-1]
+    assert (found["exit_code"], last["check"]) == (65, "resume"), last
+    assert "add average=average to track" in last["fix"]
+    assert [*tmp_path.iterdir()] == [script]
