@@ -59,7 +59,8 @@ def _show(report: Report) -> None:
     console = make_console()
     console.print(f"{report.command}: {report.ranks} ranks against one process\n", markup=False)
     show_findings(report.findings, console)
-    if said := next((one.values["said"] for one in report.findings if "said" in one.values), ""):
+    outputs = [one.values["said"] for one in report.findings if "said" in one.values]
+    if outputs and (said := outputs[-1]):
         console.print("\nIts last words:\n" + said.rstrip(), markup=False, highlight=False)
     last = {0: "the same", 65: "they differ", 69: "the script cannot be followed"}
     has_notes = not report.exit_code and any(one.level == "note" for one in report.findings)

@@ -180,6 +180,8 @@ class Walk:
         self.found: Snapshot = {}
         self.names: dict[int, str] = {}
         self._given = {id(one) for one in given.values()}
+        modules = [one for one in given.values() if isinstance(one, nn.Module)]
+        self._given |= {id(part) for one in modules for part in one.modules()}
         self._seen: dict[int, Any] = {}
         self._queue: deque[tuple[str, Any, str, Kind, bool, int]] = deque()
         named: dict[str, Any] = {}
