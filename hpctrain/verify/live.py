@@ -157,7 +157,6 @@ def _own_modules(imported: int) -> list[tuple[str, ModuleType]]:
     ]
 
 
-@cache
 def _is_own(kind: type) -> bool:
     """Whether the script defines this class."""
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)

@@ -52,7 +52,7 @@ def compare_jobs(straight: Sequence[Job], jobs: Sequence[Sequence[Job]]) -> list
         _Rank(number, one, [job[number] for job in jobs], rounds=len(straight) > 2)
         for number, one in enumerate(straight)
     ]
-    differences = [found for rank in ranks if (found := rank.first_difference())]
+    differences = [own for rank in ranks if (own := rank.first_difference())]
     if differences:
         return [min(differences, key=lambda one: one.values["update"])]
     error, values = _error(jobs[-1])
