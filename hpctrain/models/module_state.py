@@ -64,9 +64,10 @@ def plain_state(module: nn.Module) -> dict[str, Any]:
 
 
 def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return the buffers that `state_dict()` holds, such as running statistics, by name. Local."""
-    tensors = _Contents(module).tensors.items()
-    return {n.removeprefix("buffer."): t for n, t in tensors if n.startswith("buffer.")}
+    """Return the persistent buffers, such as running statistics, by name. Local."""
+    persistent = _persistent(module)
+    named = ((plain_name(name), buffer) for name, buffer in module.named_buffers())
+    return {name: buffer for name, buffer in named if f"buffer.{name}" in persistent}
 
 
 def module_state(module: nn.Module) -> State:

@@ -122,7 +122,7 @@ def _remedy(lost: Lost) -> str:
             f"{keyword}={owner} to track(...)"
         )
     if lost.is_index:
-        return "count {names} from where the epoch resumes: enumerate(loader, loader.batch)"
+        return "count {names} from where the epoch resumes: enumerate(loader, loader.first_batch)"
     return (
         "keep {names} in a dictionary that the loop reads and writes, and add it: "
         "track(..., state=state)"
