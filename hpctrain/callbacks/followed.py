@@ -12,7 +12,9 @@ import torch
 from torch import nn
 
 from hpctrain.errors import BackendError
+from hpctrain.state import State
 from hpctrain.trainer.own_loop.door import ranks_for, script_on
+from hpctrain.trainer.own_loop.kept import Entries, Kept
 from hpctrain.trainer.own_loop.track import tracked
 from hpctrain.transport.communicator import Communicator
 
@@ -31,6 +33,13 @@ def library(package: str, *names: str) -> Any:
         if find_spec(name.partition(".")[0]):
             return import_module(name)
     raise BackendError(f"{package} is not installed: pip install {package}")
+
+
+def saved_object(part: State) -> dict[str, Any]:
+    """Return the `state_dict()` that a part of a checkpoint holds. Local."""
+    state: dict[str, Any] = {}
+    Kept("saved", Entries(state)).load_state(part)
+    return state
 
 
 class Followed:
@@ -57,12 +66,17 @@ class Followed:
         self._tracking = tracking
         self.loaders = tracking.loaders.values()
         """As they are tracked."""
+        self.warn = tracking.warnings.warn
         for loader in self.loaders:
             loader.skip = 0  # no pass is empty
 
     def record(self, values: Mapping[str, Any]) -> None:
         """Local. Numbers for the next line of the record, as `Door.record` takes them."""
         self._tracking.lines.add(values, samples=1.0)
+
+    def finish_restore(self) -> None:
+        """Collective. Do now the second restore, which otherwise precedes the first batch."""
+        self._tracking.between()
 
     def end(self) -> None:
         """Collective. The run is complete: started again, it has nothing left to do."""

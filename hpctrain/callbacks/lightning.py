@@ -1,25 +1,29 @@
 """Lightning: `Trainer(callbacks=[Track()])`, and the rest of the script stays as it is.
 
-What Lightning's own checkpoints hold is saved as in a loop of one's own: beside the training, with
-the random numbers and the place in the data of each rank. Where a loop goes on, its counters are
-those that Lightning restores, so that loggers, schedulers and validations go on as if nothing had
-happened; only `on_train_epoch_start` comes once more where an epoch had not begun.
+Checkpoints are taken between two batches as in a custom training loop, with each rank's random
+state and position in the data. `lightning_state` describes how a run resumes.
 """
 
 from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 from torch import Tensor
 
-from hpctrain.callbacks.followed import Followed, library
-from hpctrain.errors import UsageError
+from hpctrain.callbacks.followed import Followed
+from hpctrain.callbacks.lightning_checkpoint import lightning
+from hpctrain.callbacks.lightning_state import NAME, TrainerState
+from hpctrain.errors import BackendError, ConfigError, UsageError
+from hpctrain.runs.checkpoint import restore
+from hpctrain.trainer.own_loop.claim import Claim
+from hpctrain.trainer.own_loop.door import ranks_for
 from hpctrain.transport.communicator import Communicator
 
-Callback: Any = library("lightning", "lightning.pytorch", "pytorch_lightning").Callback
+Callback: Any = lightning.Callback
 
 
 class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
@@ -36,46 +40,74 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         ignore_warnings: Collection[str] | bool = False,
         comm: Communicator | None = None,
     ) -> None:
-        self._options: dict[str, Any] = {
-            "out": out,
-            "every": every,
-            "keep": keep,
-            "walltime": walltime,
-        }
+        self._options: dict[str, Any] = {"every": every, "keep": keep, "walltime": walltime}
         self._options |= {"abort_s": abort_s, "ignore_warnings": ignore_warnings}
-        self._comm = comm
+        self._out, self._comm = out, comm
+        self._claim: Claim | None = None
+        """Of the run folder, until training starts."""
+        self._state: TrainerState | None = None
+        self._optimizers: list[Any] = []
+        self._schedulers: list[Any] = []
+        self._checked = False
         self._run: Followed | None = None
         self._logged: dict[str, Tensor] = {}
         self._continued = False
 
-    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Collective. Claim the run folder, and take back what it holds."""
-        if trainer.fast_dev_run:
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        """Collective. Claim the run folder, and arrange for the load hooks to be called."""
+        if stage != "fit" or trainer.fast_dev_run:
             return
         _require_known(trainer)
+        # A Tuner calls `fit` and leaves it before training starts.
+        self._claim = claim = self._claim or Claim(ranks_for(self._comm), self._out)
+        self._state = state = TrainerState(trainer)
+        if claim.run.checkpoint is None:
+            return
+        path, ranks = claim.run.checkpoint.path, ranks_for(self._comm)
+        if NAME not in restore.load_counters(path):
+            raise ConfigError(f"{path} is not from a Lightning run: give Track another folder")
+
+        def call_load_hooks() -> None:
+            state.call_load_hooks(restore.load(path, ranks.rank, ranks.size))
+
+        def note_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes
+            self._schedulers = _schedulers(trainer)
+
+        def keep_training() -> None:  # an expired Timer would end `fit` before the model is loaded
+            trainer.should_stop = False
+
+        _after(trainer._checkpoint_connector, "_restore_modules_and_callbacks", call_load_hooks)
+        _after(trainer.strategy, "setup", note_schedulers)
+        _after(trainer._checkpoint_connector, "restore_training_state", keep_training)
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        """Collective. Start tracking, which restores the model, the optimizers and the loaders."""
+        if self._claim is None or self._state is None:
+            return
+        claim, self._claim, state = self._claim, None, self._state
         fetcher = trainer.fit_loop._data_fetcher
-        loaders, schedules = fetcher.combined_loader.flattened, trainer.lr_scheduler_configs
-        optimizer, *others = trainer.optimizers
-        rest = _Rest(trainer)
-        self._run = Followed(
-            pl_module,
-            optimizer,
-            self._comm,
-            lambda: _accumulates(trainer),
-            lightning=rest,
+        loaders = fetcher.combined_loader.flattened
+        optimizer, *others = self._optimizers = list(trainer.optimizers)
+        self._schedulers = _schedulers(trainer) or self._schedulers
+        state.prepare_model()
+        objects = {
+            NAME: state,
             **{f"loader.{n}": loader for n, loader in enumerate(loaders)},
-            **{f"schedule.{n}": config.scheduler for n, config in enumerate(schedules)},
+            **{f"schedule.{n}": scheduler for n, scheduler in enumerate(self._schedulers)},
             **{f"another.{n}": other for n, other in enumerate(others)},
-            **self._options,
+        }
+        is_open = partial(_accumulates, trainer)
+        self._run = run = Followed(
+            pl_module, optimizer, self._comm, is_open, out=claim, **objects, **self._options
         )
         if fetcher.length is None:  # it is always ahead, to know which batch is the last one
-            for loader in self._run.loaders:
+            for loader in run.loaders:
                 loader.ahead = getattr(fetcher, "prefetch_batches", 0)
-        iter(fetcher)  # of the loaders as they are now
         self._logged = dict(trainer.callback_metrics)  # an earlier attempt has recorded these
-        self._continued = rest.loaded
+        self._continued = state.saved is not None
         if self._continued:  # `Track` has put the loaders where they were
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
+        _after(trainer.strategy, "on_train_start", partial(_begin, trainer, state, run))
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         """Local. Record what was logged at the end of the previous epoch."""
@@ -85,12 +117,16 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         """Local. The loop is where it was; else the epoch would end without its schedules."""
         if self._continued:
             trainer.fit_loop.on_iteration_done()
+        self._warn_of_replacements(trainer)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, *_: Any) -> None:
         """Local. Record the loss, and what was logged."""
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if self._run and loss is not None:
             self._run.record({"loss": loss * trainer.accumulate_grad_batches})
+        if self._run and self._state and not self._checked:
+            self._checked = True
+            self._state.state_dict()  # refuses now what would fail at the first save
         self._record(trainer)
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
@@ -107,7 +143,32 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._record(trainer)
         if self._run:
             self._run.end()
-            self._run = None
+            self._run = self._state = None
+
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        """Local. Release the run folder if training has not started."""
+        if self._claim:
+            self._claim.held.close()
+            self._claim = None
+
+    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        """Local. Release the run folder if training has not started."""
+        self.on_fit_end(trainer, pl_module)
+
+    def _warn_of_replacements(self, trainer: Any) -> None:
+        """Name the optimizers and schedulers that a hook has put in since training started."""
+        if self._run is None:
+            return
+        saved = [*self._optimizers, *self._schedulers]
+        saved += [getattr(callback, "_swa_scheduler", None) for callback in trainer.callbacks]
+        in_use = {"optimizer": trainer.optimizers, "scheduler": _schedulers(trainer)}
+        for category, objects in in_use.items():
+            for new in (one for one in objects if one not in saved):
+                self._run.warn(
+                    category,
+                    f"the {category} {type(new).__name__} was created during training, so a "
+                    "resumed run loses its state. Return it from configure_optimizers",
+                )
 
     def _record(self, trainer: Any) -> None:
         before, self._logged = self._logged, dict(trainer.callback_metrics)
@@ -116,12 +177,63 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             self._run.record(new)
 
 
+def _begin(trainer: Any, state: TrainerState, run: Followed) -> None:
+    """Collective. Open the tracked loaders, once all `on_train_start` hooks have run."""
+    state.watch_attributes(run.warn)
+    fetcher = trainer.fit_loop._data_fetcher
+    if state.saved:
+        for callback in trainer.callbacks:
+            _prepare_callback(callback, trainer, repeats_epoch_start=state.epoch_had_begun)
+    if state.epoch_had_begun:
+        # Opening a stream fetches a batch, and the second restore must follow the repeated hook.
+        _after(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
+        return
+    if state.saved:
+        run.finish_restore()  # the next on_train_epoch_start is no repetition, and must stay
+    iter(fetcher)
+
+
+def _prepare_callback(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
+    """Let those of Lightning's callbacks resume whose own state does not suffice. Local."""
+    if isinstance(callback, lightning.callbacks.BaseFinetuning) and repeats_epoch_start:
+        # It has restored its parameter groups, and would add this epoch's a second time.
+        callback.on_train_epoch_start = lambda *_: delattr(callback, "on_train_epoch_start")
+    if isinstance(callback, lightning.callbacks.StochasticWeightAveraging):
+        # Its on_train_end reads this, also in a run that was complete before.
+        callback._accumulate_grad_batches = trainer.accumulate_grad_batches
+
+
+def _after(owner: Any, method: str, action: Callable[[], object]) -> None:
+    """Run an action after the next call of a method, where no callback hook exists. Local."""
+    original, patched = getattr(owner, method), method in vars(owner)
+
+    def once(*args: Any, **kwargs: Any) -> None:
+        if patched:
+            setattr(owner, method, original)
+        else:
+            delattr(owner, method)
+        original(*args, **kwargs)
+        action()
+
+    setattr(owner, method, once)
+
+
+def _schedulers(trainer: Any) -> list[Any]:
+    return [config.scheduler for config in trainer.lr_scheduler_configs]
+
+
 def _require_known(trainer: Any) -> None:
     """Refuse what could not go on as it was. Local.
 
     Raises:
         UsageError: says what to do.
+        BackendError: Lightning is older than 2.5.
     """
+    if not hasattr(trainer.fit_loop, "reset_restart_stage"):
+        raise BackendError(
+            f"Lightning {lightning.__version__} is too old: hpctrain's Track needs 2.5 or later to "
+            f"resume a run. Run pip install -U {lightning.__name__.partition('.')[0]}"
+        )
     if not trainer.strategy.lightning_restore_optimizer:
         raise UsageError(
             f"{type(trainer.strategy).__name__} saves in a way of its own; hpctrain's Track takes "
@@ -138,66 +250,3 @@ def _accumulates(trainer: Any) -> bool:
     """Whether the last batch only added to the gradients. Local."""
     done = trainer.fit_loop.epoch_loop.batch_progress
     return bool(done.current.ready % trainer.accumulate_grad_batches) and not done.is_last_batch
-
-
-class _Rest:
-    """What Lightning's checkpoints hold beside model, optimizers and schedules. Local."""
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self.loaded = False
-
-    def state_dict(self) -> dict[str, Any]:
-        trainer, module = self._trainer, self._trainer.lightning_module
-        told = {
-            "epoch": trainer.current_epoch,
-            "global_step": trainer.global_step,
-            "state_dict": module.state_dict(),
-            "callbacks": {one.state_key: one.state_dict() for one in trainer.callbacks},
-        }
-        for callback in trainer.callbacks:
-            callback.on_save_checkpoint(trainer, module, told)
-        module.on_save_checkpoint(told)
-        del told["state_dict"]
-        return {
-            "told": told,
-            "data": trainer.datamodule and trainer.datamodule.state_dict(),
-            "precision": trainer.precision_plugin.state_dict(),
-            "logged": dict(trainer.callback_metrics),
-            "loops": trainer.fit_loop.state_dict(),
-            "should_stop": trainer.should_stop,
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        if self.loaded:  # the loop has begun
-            return
-        self.loaded = True
-        trainer, module = self._trainer, self._trainer.lightning_module
-        told = state["told"] | {"state_dict": module.state_dict()}
-        module.on_load_checkpoint(told)
-        for callback in trainer.callbacks:
-            callback.on_load_checkpoint(trainer, module, told)
-            if own := told["callbacks"].get(callback.state_key):
-                callback.load_state_dict(own)
-        if trainer.datamodule:
-            trainer.datamodule.load_state_dict(state["data"])
-        trainer.precision_plugin.load_state_dict(state["precision"])
-        trainer.callback_metrics.update(state["logged"])
-        trainer.should_stop = state.get("should_stop", False)  # as after early stopping
-        self._load_loops(state["loops"])
-
-    def _load_loops(self, state: dict[str, Any]) -> None:
-        """Go on with the next batch, or with the next epoch where none of its batches was taken."""
-        loop, epoch = self._trainer.fit_loop, state["epoch_progress"]["current"]
-        taken = state["epoch_loop.batch_progress"]["current"]["ready"]
-        in_epoch = taken and epoch["processed"] < epoch["started"]
-        if in_epoch:
-            state["epoch_loop.state_dict"]["_batches_that_stepped"] -= 1  # which its reset adds
-        loop.load_state_dict(state)
-        if in_epoch:
-            loop.reset()
-            loop.epoch_loop.reset_restart_stage()  # else a validation here would be made again
-            return
-        for epochs in (loop.epoch_progress.total, loop.epoch_progress.current):
-            epochs.reset_on_restart()
-        loop.epoch_loop.on_iteration_done()

@@ -7,18 +7,24 @@ is given that file alone, and all else comes back when it is about to begin.
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import torch
+
+from hpctrain.callbacks.attributes import ChangedAttributes
 from hpctrain.callbacks.followed import Followed, library
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.runs.checkpoint import restore
 from hpctrain.trainer.own_loop.claim import Claim
 from hpctrain.trainer.own_loop.door import ranks_for
 from hpctrain.trainer.own_loop.nested import unpack
+from hpctrain.trainer.own_loop.tracked_loader import TrackedLoader
 from hpctrain.transport.communicator import Communicator
 
 _transformers: Any = library("transformers", "transformers")
@@ -60,7 +66,9 @@ def track(
     if claim.run.checkpoint is None:
         return None
     found = restore.load_counters(claim.run.checkpoint.path)["trainer"]
-    state = _transformers.TrainerState(**unpack(str(found.counters["content"]), [])["state"])
+    text = str(found.counters["content"])
+    placeholders = [torch.zeros(2)] * text.count("{")  # for the tensors of callbacks, unused here
+    state = _transformers.TrainerState(**unpack(text, placeholders)["state"])
     state.save_to_json(str(Path(callback.folder.name, _STATE)))
     callback.step = state.global_step
     trainer._load_from_checkpoint = lambda *_: None  # the model comes back with all else
@@ -74,7 +82,7 @@ def _require_known(trainer: Any) -> None:
         UsageError: says what to do.
         BackendError: likewise.
     """
-    if not hasattr(trainer, "get_resumed_dataloader"):
+    if not all(hasattr(trainer, name) for name in ("get_resumed_dataloader", "_run_epoch")):
         raise BackendError(
             f"transformers {_transformers.__version__} is too old to be continued by hpctrain: "
             "pip install -U transformers"
@@ -101,7 +109,8 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
         """Tells the Trainer where it goes on."""
         self.step = 0
         """After which it does."""
-        self._stopped_early = False
+        self._stopped_early = self._ended = False
+        self._attributes: ChangedAttributes | None = None
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **made: Any) -> None:
         """Collective. All is made: take back what was saved."""
@@ -122,10 +131,27 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
             trainer=self,
             **self._options,
         )
-        if self._stopped_early:  # the Trainer reads this flag only after an epoch
-            control.should_training_stop = True
-            for tracked in self._run.loaders:
-                tracked.is_finished = True
+        self._attributes = self._watch_attributes(made["model"], self._run)
+        (tracked,) = self._run.loaders
+        if self._ended:
+            self._run.finish_restore()  # the next on_epoch_begin is no repetition, and must stay
+            self._ended = False
+        if self._stopped_early or state.global_step >= state.max_steps:
+            control.should_training_stop = True  # the Trainer reads this only after an epoch
+            tracked.is_finished = True
+        elif self.step and not _transformers.trainer_utils.has_length(loader):
+            self._trainer._run_epoch = partial(_run_stream, self._trainer._run_epoch, tracked)
+
+    def _watch_attributes(self, model: Any, run: Followed) -> ChangedAttributes:
+        attributes = ChangedAttributes(model, run.warn)
+        attributes.add_settings("model", model)
+        remedy = "give the callback state_dict() and load_state_dict()"
+        for name, callback in self._callbacks().items():
+            classes = set(type(callback).__mro__) - {TrainerCallback}
+            of_library = any(kind.__module__.startswith("transformers.") for kind in classes)
+            if not of_library and not hasattr(callback, "load_state_dict"):
+                attributes.add(f"the callback {name}", callback, remedy)
+        return attributes
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         """Local. Record what the Trainer logs."""
@@ -137,27 +163,64 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
         """Collective. The run is complete."""
         assert self._run is not None
         self._stopped_early = state.global_step < state.max_steps
+        self._ended = True
+        vars(self._trainer).pop("_run_epoch", None)
         self._run.end()
         self._run = None
 
     def state_dict(self) -> dict[str, Any]:
-        """Local. Where the Trainer is, and what other callbacks remember."""
+        """Return the state of the Trainer, its loss scaler and its other callbacks. Local."""
+        callbacks, scaler = self._callbacks().items(), self._trainer.accelerator.scaler
+        exportable = _transformers.trainer_callback.ExportableState
         return {
             "state": asdict(self._trainer.state),
-            "callbacks": self._others(),
+            "callbacks": {
+                name: callback.state().get("attributes", {})
+                for name, callback in callbacks
+                if isinstance(callback, exportable)
+            },
+            "state_dicts": {
+                n: c.state_dict() for n, c in callbacks if hasattr(c, "load_state_dict")
+            },
+            "attributes": self._attributes.state_dict() if self._attributes else {},
+            "scaler": None if scaler is None else scaler.state_dict(),
             "stopped_early": self._stopped_early,
+            "ended": self._ended,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Local. The Trainer knows already where it is."""
+        """Restore the loss scaler and the callbacks; the Trainer has read its own state. Local."""
         self._stopped_early = state.get("stopped_early", False)
-        for callback in self._trainer.callback_handler.callbacks:
-            for name, value in state["callbacks"].get(type(callback).__name__, {}).items():
-                setattr(callback, name, value)
+        self._ended = state.get("ended", False)
+        if state.get("scaler") and self._trainer.accelerator.scaler is not None:
+            self._trainer.accelerator.scaler.load_state_dict(state["scaler"])
+        for name, callback in self._callbacks().items():
+            for attribute, value in state["callbacks"].get(name, {}).items():
+                setattr(callback, attribute, value)
+            if name in state.get("state_dicts", {}):
+                callback.load_state_dict(state["state_dicts"][name])
+        if self._attributes:  # only at the second restore, after on_epoch_begin has been repeated
+            self._attributes.load_state_dict(state.get("attributes", {}))
 
-    def _others(self) -> dict[str, Any]:
-        return {
-            type(callback).__name__: callback.state()["attributes"]
-            for callback in self._trainer.callback_handler.callbacks
-            if isinstance(callback, _transformers.trainer_callback.ExportableState)
-        }
+    def _callbacks(self) -> dict[str, Any]:
+        """Return the other callbacks by the name of their class, numbered from the second on."""
+        found, counts = {}, Counter[str]()
+        for callback in self._trainer.callback_handler.callbacks:
+            if callback is not self:
+                name = type(callback).__name__
+                counts[name] += 1
+                found[name if counts[name] == 1 else f"{name} {counts[name]}"] = callback
+        return found
+
+
+def _run_stream(run_epoch: Any, loader: TrackedLoader, **arguments: Any) -> None:
+    """Run an epoch over a stream from the loader's position. Collective.
+
+    Without a length the Trainer resumes in epoch 0, and would repeat the orders of earlier epochs.
+    """
+    position = {
+        "epoch": loader.passes,
+        "epochs_trained": loader.passes,
+        "steps_trained_in_current_epoch": loader.batch,
+    }
+    run_epoch(**arguments | position)

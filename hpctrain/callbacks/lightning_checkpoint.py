@@ -1,0 +1,171 @@
+"""Lightning's checkpoint dictionary, written and read through the hooks that Lightning calls.
+
+The model, the optimizers and the schedulers are saved by `track`. Where the dictionary holds one of
+the model's tensors, only its name is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from copy import copy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.nn.utils import prune
+
+from hpctrain.callbacks.followed import library
+from hpctrain.state import plain_name
+
+lightning: Any = library("lightning", "lightning.pytorch", "pytorch_lightning")
+
+_REFERENCE = "hpctrain.tensor"
+"""The only key of a dictionary that stands for one of the model's tensors."""
+
+
+def dump(trainer: Any) -> dict[str, Any]:
+    """Return what the save hooks leave in a checkpoint and is not saved elsewhere. Local."""
+    module = trainer.lightning_module
+    counters = {"epoch": trainer.current_epoch, "global_step": trainer.global_step}
+    checkpoint = counters | {"callbacks": {c.state_key: c.state_dict() for c in trainer.callbacks}}
+    if not has_load_hook(trainer):  # nothing would read what the save hooks add
+        return checkpoint
+    context = _context(trainer, live_states(trainer), trainer.fit_loop.state_dict())
+    checkpoint |= context | {"state_dict": module.state_dict()}
+    trainer.precision_plugin.on_save_checkpoint(checkpoint)
+    for callback in trainer.callbacks:
+        # Its hook adds a masked copy of the model, which `track` saves with the masks.
+        if not isinstance(callback, lightning.callbacks.ModelPruning):
+            callback.on_save_checkpoint(trainer, module, checkpoint)
+    module.on_save_checkpoint(checkpoint)
+    rest = {key: value for key, value in checkpoint.items() if key not in context}
+    stored: dict[str, Any] = with_references(rest, module)
+    return stored
+
+
+def load(
+    trainer: Any, state: dict[str, Any], tensors: Callable[[str], Tensor], states: dict[str, Any]
+) -> None:
+    """Call the load hooks of the module, data module and callbacks, in Lightning's order. Local.
+
+    Args:
+        trainer: Lightning's.
+        state: What `Track` saved; "told" is the result of `dump`.
+        tensors: Returns the model's tensor for "param.NAME" or "buffer.NAME".
+        states: The states of optimizers and schedulers, as `live_states` returns them.
+    """
+    module = trainer.lightning_module
+    checkpoint = _context(trainer, states, state["loops"]) | resolved(state["told"], tensors)
+    if "state_dict" not in checkpoint:
+        checkpoint["state_dict"] = module.state_dict()
+    module.on_load_checkpoint(checkpoint)
+    if trainer.datamodule and state["data"]:
+        trainer.datamodule.load_state_dict(state["data"])
+    for callback in trainer.callbacks:
+        callback.on_load_checkpoint(trainer, module, checkpoint)
+    for callback in trainer.callbacks:
+        if own := checkpoint.get("callbacks", {}).get(callback.state_key):
+            callback.load_state_dict(own)
+    trainer.precision_plugin.on_load_checkpoint(checkpoint)
+
+
+def has_load_hook(trainer: Any) -> bool:
+    """Return whether any `on_load_checkpoint` reads the dictionary. Local."""
+    owners = [trainer.lightning_module, trainer.precision_plugin, *trainer.callbacks]
+    defaults = (lightning.LightningModule.on_load_checkpoint, lightning.Callback.on_load_checkpoint)
+    return any(type(owner).on_load_checkpoint not in defaults for owner in owners)
+
+
+def live_states(trainer: Any) -> dict[str, Any]:
+    """Return the checkpoint's entries for the optimizers and schedulers as they are now. Local."""
+    # ZeroRedundancyOptimizer has no state_dict() until the ranks have gathered it.
+    optimizers = [getattr(optimizer, "optim", optimizer) for optimizer in trainer.optimizers]
+    return {
+        "optimizer_states": [optimizer.state_dict() for optimizer in optimizers],
+        "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
+    }
+
+
+def _context(trainer: Any, states: dict[str, Any], fit_loop: dict[str, Any]) -> dict[str, Any]:
+    """Return the entries that hooks may read, and that `dump` leaves out."""
+    context = states | {
+        "pytorch-lightning_version": lightning.__version__,
+        "loops": {"fit_loop": fit_loop},
+    }
+    for owner in (trainer.lightning_module, trainer.datamodule):
+        if owner and owner.hparams:
+            context[owner.CHECKPOINT_HYPER_PARAMS_KEY] = dict(owner.hparams)
+    return context
+
+
+def model_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters and persistent buffers by their names in a checkpoint. Local."""
+    persistent = module.state_dict().keys()
+    found: dict[str, Tensor] = {f"param.{plain_name(n)}": p for n, p in module.named_parameters()}
+    found |= {f"buffer.{plain_name(n)}": b for n, b in module.named_buffers() if n in persistent}
+    return {name: tensor.detach() for name, tensor in found.items() if not is_lazy(tensor)}
+
+
+def with_references(value: Any, module: nn.Module) -> Any:
+    """Return a copy of nested containers with a name in place of each model tensor. Local."""
+    names = {_memory(tensor): name for name, tensor in model_tensors(module).items()}
+    names.pop(None, None)
+
+    def referenced(entry: Any) -> Any:
+        if isinstance(entry, Tensor) and (name := names.get(_memory(entry))):
+            return {_REFERENCE: name}
+        return _mapped(entry, referenced)
+
+    return referenced(value)
+
+
+def resolved(value: Any, tensors: Callable[[str], Tensor]) -> Any:
+    """Undo `with_references`. Local."""
+    if isinstance(value, dict) and value.keys() == {_REFERENCE}:
+        return tensors(value[_REFERENCE])
+    return _mapped(value, lambda entry: resolved(entry, tensors))
+
+
+def _mapped(value: Any, function: Callable[[Any], Any]) -> Any:
+    if isinstance(value, Mapping):
+        mapped = copy(value) if isinstance(value, dict) else dict(value)
+        for key, entry in value.items():
+            mapped[key] = function(entry)
+        return mapped
+    return type(value)(map(function, value)) if type(value) in (list, tuple) else value
+
+
+def _memory(tensor: Tensor) -> object:
+    if is_lazy(tensor) or tensor.layout != torch.strided or not tensor.numel():
+        return None
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def pruned(module: nn.Module) -> list[tuple[str, str]]:
+    """Return the submodule and the name of each tensor that has a pruning mask. Local."""
+    return [
+        (path, hook._tensor_name)
+        for path, part in module.named_modules()
+        for hook in part._forward_pre_hooks.values()
+        if isinstance(hook, prune.BasePruningMethod)
+    ]
+
+
+def add_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
+    """Give the module the masks that `pruned` listed, so that its saved state fits. Local."""
+    present = set(pruned(module))
+    for path, name in saved:
+        if (path, name) not in present:
+            prune.identity(module.get_submodule(path), name)  # type: ignore[no-untyped-call]
+
+
+def lottery_weights(trainer: Any) -> list[nn.Parameter]:
+    """Return the weights to which ModelPruning rewinds, and which it does not save. Local."""
+    return [
+        parameter
+        for callback in trainer.callbacks
+        if isinstance(callback, lightning.callbacks.ModelPruning)
+        for layer in (callback._original_layers or {}).values()
+        for parameter in layer["data"].parameters()
+    ]

@@ -1,0 +1,201 @@
+"""The state of a Lightning trainer beside its model, optimizers, schedulers and loaders.
+
+It is restored in three stages:
+
+1. The load hooks run where Lightning calls them for `ckpt_path`, after `setup`.
+2. The counters of the loops return when training starts.
+3. Lightning repeats `on_train_epoch_start`, which recomputes what no checkpoint holds. Then, just
+   before the first batch, the saved state is loaded again, which undoes the hook's other effects.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from hpctrain.callbacks import lightning_checkpoint as checkpoint
+from hpctrain.callbacks.attributes import ChangedAttributes
+from hpctrain.callbacks.followed import saved_object
+from hpctrain.callbacks.lightning_checkpoint import lightning
+from hpctrain.state import State
+from hpctrain.trainer.own_loop.nested import pack
+
+NAME = "lightning"
+"""Of its part in a checkpoint."""
+
+_LOG_ARGUMENTS = ("fx", "name", "prog_bar", "logger", "on_step", "enable_graph")
+
+
+class TrainerState:
+    """Saves and restores a trainer's state. Every method is local.
+
+    Attributes:
+        saved: The state from which this job resumes, until it is restored; None in a new run.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.saved: dict[str, Any] | None = None
+        self._attributes: ChangedAttributes | None = None
+        self._default_folders = [
+            callback
+            for callback in trainer.checkpoint_callbacks
+            if getattr(callback, "dirpath", "") is None
+        ]
+
+    @property
+    def epoch_had_begun(self) -> bool:
+        """Whether this job resumes after an epoch's `on_train_epoch_start`."""
+        if self.saved is None:
+            return False
+        epochs = self.saved["loops"]["epoch_progress"]["current"]
+        return bool(epochs["processed"] < epochs["started"])
+
+    def call_load_hooks(self, parts: Mapping[str, State]) -> None:
+        """Do stage 1, from the parts of a checkpoint."""
+        trainer, saved = self._trainer, saved_object(parts[NAME])
+        for callback in self._default_folders:
+            # The default follows the logger's version; in a new folder it would forget its best.
+            folder = saved["told"]["callbacks"].get(callback.state_key, {}).get("dirpath")
+            if folder and os.path.isdir(folder):
+                callback.dirpath = folder
+
+        def objects(*prefixes: str) -> list[Any]:
+            names = [name for prefix in prefixes for name in parts if name.startswith(prefix)]
+            return [saved_object(parts[n]) for n in names if checkpoint.has_load_hook(trainer)]
+
+        states = {
+            "optimizer_states": objects("optimizer.", "another."),
+            "lr_schedulers": objects("schedule."),
+        }
+        checkpoint.load(trainer, saved, lambda name: parts["model.0"].tensors[name].tensor, states)
+        self.saved = {"loops": saved["loops"], "pruned": saved.get("pruned", [])}
+
+    def prepare_model(self) -> None:
+        """Give the model the structure that it was saved with. Call it once optimizers exist."""
+        if self.saved:
+            checkpoint.add_masks(self._trainer.lightning_module, self.saved["pruned"])
+
+    def watch_attributes(self, warn: Callable[[str, str], None]) -> None:
+        """Note the attributes of the module and the callbacks, after all `on_train_start` hooks."""
+        trainer, module = self._trainer, self._trainer.lightning_module
+        self._attributes = attributes = ChangedAttributes(module, warn)
+        attributes.add_settings("trainer", trainer)
+        remedy = "save them in on_save_checkpoint and restore them in on_load_checkpoint"
+        attributes.add(
+            "the LightningModule",
+            module,
+            None if _overrides(module, lightning.LightningModule, "on_save_checkpoint") else remedy,
+            vars(lightning.LightningModule()).keys() - {"training"},
+        )
+        remedy = "give the callback state_dict() and load_state_dict()"
+        for index, callback in enumerate(filter(_has_undeclared_state, trainer.callbacks)):
+            attributes.add(f"callback {index} ({type(callback).__name__})", callback, remedy)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state; nothing until `watch_attributes`, since save hooks may fail before.
+
+        Raises:
+            UsageError: A hook has stored a value that a checkpoint cannot hold.
+        """
+        if self._attributes is None:
+            return {}
+        trainer, module = self._trainer, self._trainer.lightning_module
+        state = {
+            "told": checkpoint.dump(trainer),
+            "data": trainer.datamodule and trainer.datamodule.state_dict(),
+            "precision": trainer.precision_plugin.state_dict(),
+            "logged": dict(trainer.callback_metrics),
+            "loops": trainer.fit_loop.state_dict(),
+            "should_stop": trainer.should_stop,
+            "attributes": self._attributes.state_dict(),
+            "epoch_sums": _epoch_sums(trainer),
+            "pruned": checkpoint.pruned(module),
+            "lottery": checkpoint.with_references(checkpoint.lottery_weights(trainer), module),
+        }
+        pack([state["told"], state["data"]], "Lightning's checkpoint")  # stage 1 needs plain values
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Do stage 2 at the first call, and stage 3 at the second."""
+        trainer = self._trainer
+        if self._attributes is None:
+            self._load_loops(state["loops"])
+        else:
+            self._load_again(state, self._attributes)
+        trainer.precision_plugin.load_state_dict(state["precision"])
+        trainer.callback_metrics.update(state["logged"])
+        trainer.should_stop = state.get("should_stop", False)  # as after early stopping
+
+    def _load_loops(self, state: dict[str, Any]) -> None:
+        """Resume with the next batch, after `on_train_epoch_start`."""
+        loop = self._trainer.fit_loop
+        loop.load_state_dict(state)
+        if self.epoch_had_begun and loop.epoch_loop.batch_progress.current.ready:
+            loop.reset()
+            loop.reset_restart_stage()  # else Lightning would skip on_train_epoch_start
+            loop.epoch_loop.reset_restart_stage()  # else a validation here would be repeated
+        else:
+            loop.epoch_loop.on_iteration_done()
+        for epochs in (loop.epoch_progress.total, loop.epoch_progress.current):
+            epochs.reset_on_restart()
+
+    def _load_again(self, state: dict[str, Any], attributes: ChangedAttributes) -> None:
+        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        tensors = checkpoint.model_tensors(trainer.lightning_module).__getitem__
+        checkpoint.load(trainer, state, tensors, checkpoint.live_states(trainer))
+        attributes.load_state_dict(state.get("attributes", {}))
+        lottery = checkpoint.resolved(state.get("lottery", []), tensors)
+        for parameter, saved in zip(checkpoint.lottery_weights(trainer), lottery, strict=False):
+            parameter.data = saved  # ModelPruning shares this memory with the model once it rewinds
+        epoch_loop.on_load_checkpoint(state["loops"]["epoch_loop.state_dict"])  # its reset counts
+        if self.epoch_had_begun and epoch_loop.batch_progress.current.ready:
+            _load_epoch_sums(trainer, state.get("epoch_sums", {}))
+        self.saved = None
+
+
+def _overrides(value: Any, base: type, method: str) -> bool:
+    return getattr(type(value), method) is not getattr(base, method)
+
+
+def _has_undeclared_state(callback: Any) -> bool:
+    """Return whether it is a callback of the user's that does not save its own state."""
+    if any(
+        _overrides(callback, lightning.Callback, m) for m in ("state_dict", "on_save_checkpoint")
+    ):
+        return False
+    libraries = ("lightning", "pytorch_lightning", "hpctrain")
+    classes = set(type(callback).__mro__) - {lightning.Callback}
+    return not any(kind.__module__.partition(".")[0] in libraries for kind in classes)
+
+
+def _epoch_sums(trainer: Any) -> dict[str, Any]:
+    """Return what `self.log(..., on_epoch=True)` has accumulated in this epoch."""
+    return {
+        key: {
+            "arguments": {name: getattr(result.meta, name) for name in _LOG_ARGUMENTS}
+            | {"reduce_fx": result.meta.reduce_fx.__name__}
+            | {"add_dataloader_idx": result.meta.add_dataloader_idx},
+            "sync": (result.meta.sync.should, result.meta.sync.rank_zero_only),
+            "values": {name: getattr(result, name) for name in result._defaults},
+        }
+        for key, result in trainer.fit_loop.epoch_loop._results.items()
+        if result.is_tensor and result.meta.on_epoch and not result.has_reset
+        if result.meta.sync.group is None  # a process group cannot be stored
+    }
+
+
+def _load_epoch_sums(trainer: Any, sums: dict[str, Any]) -> None:
+    results = trainer.fit_loop.epoch_loop._results
+    classes = sys.modules[type(results).__module__]
+    trainer._logger_connector._first_loop_iter = False  # else the next batch would reset them
+    for key, saved in sums.items():
+        meta, (should, rank_zero_only) = classes._Metadata(**saved["arguments"]), saved["sync"]
+        meta.sync = classes._Sync(trainer.strategy.reduce, should, rank_zero_only)
+        result = results[key] = classes._ResultMetric(meta, True)
+        result._update_count = 1
+        for name, value in saved["values"].items():
+            setattr(result, name, value)
+        result.to(trainer.strategy.root_device)

@@ -1,0 +1,425 @@
+"""Stateful callbacks and hooks of Lightning and the Hugging Face Trainer resume exactly."""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from copy import deepcopy
+
+import pytest
+import torch
+from safetensors import safe_open
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from hpctrain.errors import BackendError, UsageError
+from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.transport.threads import RankError
+from tests.trainings.test_callbacks import NEEDS, Noisy, net, run, stop
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+
+class Stream(IterableDataset):
+    """Twelve samples in an order that depends on the epoch."""
+
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        generator = torch.Generator().manual_seed(self.epoch)
+        return iter(torch.rand(12, 6, generator=generator))
+
+
+class Meter:
+    total = 0.0
+
+
+def base_module():
+    import lightning as L
+
+    class Base(L.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.backbone = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Dropout(0.3))
+            self.head = nn.Linear(8, 1)
+            self.scale = 1.0
+
+        def loss(self, batch):
+            return self.scale * self.head(self.backbone(batch)).square().mean()
+
+        def training_step(self, batch, number):
+            return self.loss(batch)
+
+        def validation_step(self, batch, number):
+            self.log("held_out", self.loss(batch))
+
+        def configure_optimizers(self):
+            trained = [p for p in self.parameters() if p.requires_grad]
+            optimizer = torch.optim.SGD(trained, lr=0.05, momentum=0.9)
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
+
+    return Base
+
+
+def averaging(L, Base):
+    average = torch.optim.swa_utils.get_ema_avg_fn(0.9)
+    return Base(), [L.callbacks.WeightAveraging(avg_fn=average)]
+
+
+def accumulation(L, Base):
+    return Base(), [L.callbacks.GradientAccumulationScheduler({1: 2})]
+
+
+def finetuning(L, Base):
+    return Base(), [L.callbacks.BackboneFinetuning(1, train_bn=False)]
+
+
+def swa(L, Base):
+    return Base(), [L.callbacks.StochasticWeightAveraging(0.01, 2, annealing_epochs=2)]
+
+
+def pruning(L, Base):
+    return Base(), [L.callbacks.ModelPruning("l1_unstructured", amount=0.2)]
+
+
+def early_stopping(L, Base):
+    return Base(), [L.callbacks.EarlyStopping("held_out", min_delta=100, patience=2)]
+
+
+def hooks(L, Base):
+    """Hooks that edit the dictionary in place, and a callback that applies its state later."""
+
+    class Module(Base):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("seen", torch.zeros(1))
+            self.generator = torch.Generator().manual_seed(1)
+
+        def training_step(self, batch, number):
+            self.seen = torch.cat([self.seen, torch.rand(1, generator=self.generator)])
+            return self.loss(batch) * self.seen.mean()
+
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["state_dict"]["generator"] = self.generator.get_state()
+            checkpoint["groups"] = len(checkpoint["optimizer_states"][0]["param_groups"])
+
+        def on_load_checkpoint(self, checkpoint):
+            assert checkpoint["groups"] == len(checkpoint["optimizer_states"][0]["param_groups"])
+            self.generator.set_state(checkpoint["state_dict"].pop("generator"))
+            self.seen = torch.empty_like(checkpoint["state_dict"]["seen"])
+
+    class Slow(L.Callback):
+        saved = None
+
+        def on_fit_start(self, trainer, module):
+            self.head = deepcopy(module.head)
+            if self.saved:
+                self.head.load_state_dict(self.saved)
+
+        def on_train_batch_end(self, trainer, module, *_):
+            self.head.weight.data.lerp_(module.head.weight.data, 0.5)
+            module.head.weight.data.copy_(self.head.weight.data)
+
+        def state_dict(self):
+            return self.head.state_dict()
+
+        def load_state_dict(self, state):
+            self.saved = state
+
+    return Module(), [Slow()]
+
+
+def attributes(L, Base):
+    """State that no hook saves, and sums over an epoch."""
+    import torchmetrics
+
+    class Module(Base):
+        def __init__(self):
+            super().__init__()
+            self.mean, self.all = torchmetrics.MeanMetric(), torchmetrics.CatMetric()
+            self.losses, self.meter = defaultdict(list), Meter()
+
+        def on_train_epoch_start(self):
+            self.scale *= 0.9
+            self.all.reset()
+            if self.current_epoch == 1:
+                self.backbone[2].p = 0.1
+                self.backbone[1].eval()
+
+        def training_step(self, batch, number):
+            loss = self.loss(batch)
+            self.mean(loss), self.all(loss), self.losses["train"].append(loss.detach())
+            self.meter.total += loss.item()
+            self.log("metric", self.mean, on_step=False, on_epoch=True)
+            self.log("plain", loss, on_epoch=True)
+            return loss
+
+        def on_train_epoch_end(self):
+            self.log("sum", self.all.compute().sum() + sum(self.losses.pop("train")))
+            self.log("meter", self.meter.total)
+
+    class Counts(L.Callback):
+        count = 0
+
+        def on_train_batch_end(self, trainer, module, *_):
+            self.count += 1
+            module.scale += 0.01 * self.count
+
+    return Module(), [Counts()]
+
+
+def manual(L, Base):
+    class Module(Base):
+        def __init__(self):
+            super().__init__()
+            self.automatic_optimization = False
+
+        def training_step(self, batch, number):
+            for optimizer in self.optimizers():
+                with self.toggled_optimizer(optimizer):
+                    optimizer.zero_grad()
+                    self.manual_backward(self.loss(batch))
+                    optimizer.step()
+            self.lr_schedulers().step()
+
+        def configure_optimizers(self):
+            both = [torch.optim.Adam(part.parameters()) for part in (self.backbone, self.head)]
+            return both, [torch.optim.lr_scheduler.ExponentialLR(both[1], 0.9)]
+
+    return Module(), []
+
+
+def fit(comm, out, case, stop_at=None, *, seen=None, stream=False, epochs=3, **options):
+    """Train 4 batches an epoch, and stop after `stop_at` of this job. Return the final state."""
+    import lightning.pytorch as L
+
+    from hpctrain.callbacks.lightning import Track
+
+    seen, batches = [] if seen is None else seen, itertools.count(1)
+
+    def on_train_batch_end(trainer, *_):
+        rates = [group["lr"] for one in trainer.optimizers for group in one.param_groups]
+        logged = {name: value.item() for name, value in trainer.callback_metrics.items()}
+        logger_step = trainer.fit_loop.epoch_loop._batches_that_stepped
+        seen.append((trainer.current_epoch, trainer.global_step, logger_step, rates, logged))
+        if next(batches) == stop_at:
+            stop(comm)
+
+    L.seed_everything(0, verbose=False)
+    module, callbacks = case(L, base_module())
+    watch = L.callbacks.LambdaCallback(on_train_batch_end=on_train_batch_end)
+    trainer = L.Trainer(
+        max_epochs=epochs, accelerator="cpu", devices=1, enable_progress_bar=False,
+        callbacks=[*callbacks, watch, Track(out=out, comm=comm)], enable_model_summary=False,
+        default_root_dir=f"{out}-own", **{"logger": False, "enable_checkpointing": False} | options,
+    )  # fmt: skip
+    loader = DataLoader(Stream(), 3) if stream else DataLoader(Noisy(16), 4, shuffle=True)
+    trainer.fit(module, loader, DataLoader(Noisy(4), 4))
+    return {name: value.tolist() for name, value in module.state_dict().items()}
+
+
+def assert_resumes_exactly(train, folder, stops, *args, **options):
+    """One run takes all the stops, and is started once more when it is complete."""
+    whole, parts, out = [], [], folder / "parts"
+    end = run(train, folder / "whole", *args, seen=whole, **options)
+    for stop_at in stops:
+        assert run(train, out, *args, stop_at, seen=parts, **options) is None
+    for _ in range(2):
+        resumed = run(train, out, *args, seen=parts, **options)
+        assert parts == whole
+        assert resumed == end
+    assert read_warnings(out) == []
+
+
+@NEEDS["lightning"]
+@pytest.mark.parametrize(
+    "case", [averaging, accumulation, finetuning, swa, pruning, hooks, attributes, manual]
+)
+def test_lightning_resumes_inside_an_epoch_and_at_its_start(case, tmp_path):
+    assert_resumes_exactly(fit, tmp_path, (4, 2, 2, 2), case)
+
+
+@NEEDS["lightning"]
+def test_early_stopping_keeps_its_count(tmp_path):
+    assert_resumes_exactly(fit, tmp_path, (9,), early_stopping, epochs=5)
+
+
+@NEEDS["lightning"]
+def test_the_repeated_epoch_start_is_undone_over_a_stream(tmp_path):
+    assert_resumes_exactly(fit, tmp_path, (2, 2, 2), attributes, stream=True)
+
+
+@NEEDS["lightning"]
+def test_a_complete_run_that_is_extended_keeps_its_next_epoch_start(tmp_path):
+    run(fit, tmp_path / "parts", attributes, epochs=2)
+    assert run(fit, tmp_path / "parts", attributes) == run(fit, tmp_path / "whole", attributes)
+
+
+@NEEDS["lightning"]
+def test_the_average_is_stored_and_the_model_only_once(tmp_path):
+    run(fit, tmp_path / "run", averaging, 2)
+    shapes = []
+    for path in (tmp_path / "run" / "checkpoints").glob("step-*/*.safetensors"):
+        with safe_open(path, "pt") as file:
+            shapes += [file.get_slice(key).get_shape() for key in list(file.keys())]
+    assert shapes.count([8, 6]) == 3  # the weight, its momentum and its average
+
+
+@NEEDS["lightning"]
+def test_model_checkpoint_keeps_its_best_and_the_timer_its_time(tmp_path):
+    made = []
+
+    def case(L, Base):
+        class Module(Base):
+            def validation_step(self, batch, number):
+                self.log("held_out", float(self.current_epoch))
+
+        made[:] = L.callbacks.ModelCheckpoint(monitor="held_out"), L.callbacks.Timer({"hours": 1})
+        made[1]._offset = offsets.pop()
+        return Module(), made
+
+    offsets, options = [0, 1000], {"logger": True, "enable_checkpointing": True}
+    run(fit, tmp_path / "run", case, 6, **options)
+    run(fit, tmp_path / "run", case, **options)
+    assert made[0].best_model_score == 0
+    assert made[0].best_model_path.endswith("epoch=0-step=4.ckpt")
+    assert made[1].time_elapsed() > 1000
+
+
+@NEEDS["lightning"]
+def test_a_run_that_its_timer_ended_gets_its_weights_back(tmp_path):
+    def case(L, Base):
+        timer = L.callbacks.Timer({"hours": 1})
+        expire = L.callbacks.LambdaCallback(on_train_epoch_end=lambda *_: vars(timer).update(late))
+        return Base(), [expire, timer]
+
+    late = {"_offset": 4000}
+    assert run(fit, tmp_path / "run", case) == run(fit, tmp_path / "run", case)
+
+
+@NEEDS["lightning"]
+def test_state_that_cannot_be_saved_is_named_in_the_first_job(tmp_path):
+    def case(L, Base):
+        class Average(L.Callback):
+            def on_fit_start(self, trainer, module):
+                self.head = deepcopy(module.head)
+
+            def on_train_batch_end(self, trainer, module, *_):
+                self.head.weight.data.lerp_(module.head.weight.data, 0.5)
+
+            def on_train_epoch_start(self, trainer, module):
+                scheduler = torch.optim.lr_scheduler.StepLR(trainer.optimizers[0], 1)
+                trainer.lr_scheduler_configs[0].scheduler = scheduler
+
+        return Base(), [Average()]
+
+    run(fit, tmp_path / "run", case, 2)
+    warned = dict(read_warnings(tmp_path / "run"))
+    assert "head of callback 0 (Average)" in warned["hook"]
+    assert "state_dict() and load_state_dict()" in warned["hook"]
+    assert "StepLR was created during training" in warned["scheduler"]
+
+
+@NEEDS["lightning"]
+def test_a_hook_that_stores_an_object_is_refused_at_the_first_batch(tmp_path):
+    def case(L, Base):
+        class Keeps(L.Callback):
+            def state_dict(self):
+                return {"meter": Meter()}
+
+        return Base(), [Keeps()]
+
+    seen = []
+    with pytest.raises(RankError, match="Meter") as caught:
+        run(fit, tmp_path / "run", case, seen=seen)
+    assert isinstance(caught.value.__cause__, UsageError)
+    assert len(seen) == 1
+
+
+@NEEDS["lightning"]
+def test_lightning_before_2_5_is_refused_at_the_start(tmp_path, monkeypatch):
+    from lightning.pytorch.loops import _FitLoop, _Loop
+
+    for loop in (_FitLoop, _Loop):
+        monkeypatch.delattr(loop, "reset_restart_stage")
+    with pytest.raises(RankError, match=r"needs 2\.5 or later") as caught:
+        run(fit, tmp_path / "run", averaging)
+    assert isinstance(caught.value.__cause__, BackendError)
+    assert not (tmp_path / "run").exists()
+
+
+def train(comm, out, stop_at=None, *, seen, data, **options):
+    """Train for 10 updates with a loss scaler and stateful callbacks. Return the weights."""
+    import transformers as hf
+
+    from hpctrain.callbacks.transformers import track
+
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.net = net()
+
+        def forward(self, x):
+            state = plain.epochs, plain.sum.item(), declared.meter.total, scaler.get_scale()
+            seen.append((trainer.state.epoch, x.sum().item(), *state, [e.steps for e in exported]))
+            return {"loss": self.net(x).square().mean()}
+
+    class Plain(hf.TrainerCallback):
+        epochs, sum = 0, torch.zeros(())
+
+        def on_epoch_begin(self, *_, **__):
+            self.epochs += 1
+
+        def on_step_end(self, *_, **__):
+            self.sum = self.sum + torch.rand(())
+            if next(updates) == stop_at:
+                stop(comm)
+
+    class Declared(hf.TrainerCallback):
+        meter = Meter()
+
+        def on_step_end(self, *_, **__):
+            self.meter.total += 1
+
+        def state_dict(self):
+            return {"total": self.meter.total}
+
+        def load_state_dict(self, state):
+            self.meter.total = state["total"]
+
+    class Exported(hf.TrainerCallback, hf.trainer_callback.ExportableState):
+        def __init__(self, steps):
+            self.steps = steps
+
+        def on_step_end(self, *_, **__):
+            self.steps += 1
+
+        def state(self):
+            return {"args": {"steps": 0}, "attributes": {"steps": self.steps}}
+
+    hf.set_seed(0)
+    model, updates = Model(), itertools.count(1)
+    plain, declared, exported = Plain(), Declared(), [Exported(0), Exported(100)]
+    args = hf.TrainingArguments(
+        f"{out}-own", max_steps=10, per_device_train_batch_size=4, learning_rate=0.02,
+        save_strategy="no", use_cpu=True, report_to=[], disable_tqdm=True, **options,
+    )  # fmt: skip
+    trainer = hf.Trainer(
+        model, args, train_dataset=data(), callbacks=[plain, declared, *exported],
+        data_collator=lambda rows: {"x": torch.stack(rows)},
+    )  # fmt: skip
+    scaler = trainer.accelerator.scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=3)
+    trainer.train(resume_from_checkpoint=track(trainer, out=out, comm=comm))
+    return [p.tolist() for p in model.parameters()], plain.sum.item()
+
+
+@NEEDS["transformers"]
+@pytest.mark.parametrize(
+    ("data", "accumulation"), [(Stream, 1), (Stream, 2), (lambda: Noisy(16), 1)]
+)
+def test_the_trainer_resumes_its_data_scaler_and_callbacks(data, accumulation, tmp_path):
+    options = {"data": data, "gradient_accumulation_steps": accumulation}
+    assert_resumes_exactly(train, tmp_path, (4, 2, 1), **options)
