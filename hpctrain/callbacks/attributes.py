@@ -6,8 +6,8 @@ live in attributes. Only those that training has changed are saved: settings bel
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,16 +17,19 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset
 
-from hpctrain.trainer.own_loop.values import checksum
+from hpctrain.models import stateful
+from hpctrain.models.checksum import checksums
 
 _SCALARS = (type(None), bool, int, float, str)
-_CONTAINERS = (list, tuple, set, dict, deque)
+_CONTAINERS = (list, tuple, set, dict, OrderedDict, deque)
 _MAX_ENTRIES = 10_000
 _MAX_BYTES = 16 << 20
 _MAX_SUBMODULE_BYTES = 64 << 10
 """Larger tensors in a submodule's attributes are caches or activations."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _UNSAVABLE = float("inf")
+_STATE = ".state"
+"""Ends the name under which an attribute's object has its state saved."""
 
 
 @dataclass
@@ -37,12 +40,17 @@ class _Holder:
     ignored: Collection[str]
     max_bytes: int
     remedy: str | None
+    stateful: Collection[str] = ()
+    """Attributes that hold an object with a known state, such as a generator or a scheduler."""
 
     def attributes(self) -> dict[str, Any]:
         found = dict(vars(self.value))
         if isinstance(self.value, nn.Module):
             buffers, transient = self.value._buffers, self.value._non_persistent_buffers_set
             found |= {name: buffers[name] for name in transient if name in buffers}
+        for name in found.keys() & self.stateful:
+            if _has_state(found[name]):
+                found[name + _STATE] = stateful.state_of(found.pop(name))
         if not self.max_bytes:
             found = {n: v for n, v in found.items() if type(v) in _SCALARS and n[0] != "_"}
         return {name: value for name, value in found.items() if name not in self.ignored}
@@ -80,6 +88,7 @@ class ChangedAttributes:
             ignored: Attributes that belong to the library.
         """
         holder = _Holder(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
+        holder.stateful = [key for key, held in holder.attributes().items() if _has_state(held)]
         self._watch(name, holder)
         for attribute, held in holder.attributes().items():
             is_helper = _package(held) == _package(value) and hasattr(held, "__dict__")
@@ -104,7 +113,7 @@ class ChangedAttributes:
             sizes = {attribute: _bytes(value, weights) for attribute, value in changed.items()}
             if sum(sizes.values()) > holder.max_bytes:
                 if holder.remedy:
-                    self._warn("hook", _lost(name, sizes, holder.remedy))
+                    self._warn("state", _lost(name, sizes, holder.remedy))
                 changed = {key: value for key, value in changed.items() if key == "training"}
             if changed:
                 state[name] = changed
@@ -165,10 +174,10 @@ class ChangedAttributes:
         if holder.max_bytes < _MAX_BYTES:
             is_small = _is_dense(value) and value.nbytes <= holder.max_bytes
             is_state = is_small and not isinstance(value, nn.Parameter)
-            return checksum([value]) if is_state else id(value)
+            return checksums([value]) if is_state else id(value)
         tensors = value.parameters() if isinstance(value, nn.Module) else [value]
         own = [t for t in tensors if _is_dense(t) and t.data_ptr() not in weights]
-        return id(value), checksum(own)
+        return checksums(own) if own and _is_dense(value) else (id(value), checksums(own))
 
 
 def _lost(name: str, sizes: dict[str, float], remedy: str) -> str:
@@ -198,8 +207,11 @@ def _bytes(value: Any, weights: set[int], depth: int = 0) -> float:
 
 def _assign(holder: Any, attribute: str, value: Any) -> None:
     """Set an attribute. Containers are refilled, since they may be shared or of a subclass."""
-    current: Any = getattr(holder, attribute, None)
-    if isinstance(value, dict) and isinstance(current, dict):
+    name = attribute.removesuffix(_STATE)
+    current: Any = getattr(holder, name, None)
+    if name != attribute:
+        setattr(holder, name, stateful.restored(current, value))
+    elif isinstance(value, dict) and isinstance(current, dict):
         current.clear()
         for key, entry in value.items():
             current[key] = entry
@@ -230,6 +242,13 @@ def _is_dense(value: Any) -> bool:
     if type(value) not in (Tensor, nn.Parameter) or is_lazy(value):
         return False
     return value.layout == torch.strided and not (value.is_quantized or value.is_meta)
+
+
+def _has_state(value: Any) -> bool:
+    if isinstance(value, (nn.Module, Iterable)) or stateful.is_reference(value):
+        return False
+    is_of_library = _package(value) in ("lightning", "pytorch_lightning", "transformers")
+    return not is_of_library and stateful.state_of(value) is not None
 
 
 def _is_metric(module: nn.Module) -> bool:

@@ -12,9 +12,9 @@ import torch
 from torch import nn
 
 from hpctrain.errors import BackendError
-from hpctrain.state import State
+from hpctrain.models.packing import unpack
+from hpctrain.state import CONTENT, State
 from hpctrain.trainer.own_loop.door import ranks_for, script_on
-from hpctrain.trainer.own_loop.kept import Entries, Kept
 from hpctrain.trainer.own_loop.track import tracked
 from hpctrain.transport.communicator import Communicator
 
@@ -37,8 +37,9 @@ def library(package: str, *names: str) -> Any:
 
 def saved_object(part: State) -> dict[str, Any]:
     """Return the `state_dict()` that a part of a checkpoint holds. Local."""
-    state: dict[str, Any] = {}
-    Kept("saved", Entries(state)).load_state(part)
+    count = sum(name.isdigit() for name in part.tensors)
+    tensors = [part.tensors[str(index)].tensor for index in range(count)]
+    state: dict[str, Any] = unpack(str(part.counters[CONTENT]), tensors)
     return state
 
 
@@ -64,6 +65,8 @@ class Followed:
         tracking = script_on(ranks_for(comm)).tracking
         assert tracking is not None
         self._tracking = tracking
+        # The library or a callback holds these, and `ChangedAttributes` saves or names the others.
+        tracking.omissions.covered |= {"scheduler", "scaler", "average"}
         self.loaders = tracking.loaders.values()
         """As they are tracked."""
         self.warn = tracking.warnings.warn
@@ -73,6 +76,10 @@ class Followed:
     def record(self, values: Mapping[str, Any]) -> None:
         """Local. Numbers for the next line of the record, as `Door.record` takes them."""
         self._tracking.lines.add(values, samples=1.0)
+
+    def expect_pruning(self) -> None:
+        """Local. Declare that a resume recreates the parameters that pruning renames."""
+        self._tracking._setup.recreated = ("_orig",)
 
     def finish_restore(self) -> None:
         """Collective. Do now the second restore, which otherwise precedes the first batch."""

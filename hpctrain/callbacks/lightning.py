@@ -19,6 +19,7 @@ from hpctrain.callbacks.lightning_checkpoint import lightning
 from hpctrain.callbacks.lightning_state import NAME, TrainerState
 from hpctrain.errors import BackendError, ConfigError, UsageError
 from hpctrain.runs.checkpoint import restore
+from hpctrain.trainer.own_loop import ddp_state
 from hpctrain.trainer.own_loop.claim import Claim
 from hpctrain.trainer.own_loop.door import ranks_for
 from hpctrain.transport.communicator import Communicator
@@ -64,11 +65,12 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         if claim.run.checkpoint is None:
             return
         path, ranks = claim.run.checkpoint.path, ranks_for(self._comm)
-        if NAME not in restore.load_counters(path):
+        names = restore.load_counters(path).keys()
+        if NAME not in names:
             raise ConfigError(f"{path} is not from a Lightning run: give Track another folder")
 
         def call_load_hooks() -> None:
-            state.call_load_hooks(restore.load(path, ranks.rank, ranks.size))
+            state.call_load_hooks(restore.load(path, ranks.rank, ranks.size, lazy=names))
 
         def note_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes
             self._schedulers = _schedulers(trainer)
@@ -100,6 +102,13 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._run = run = Followed(
             pl_module, optimizer, self._comm, is_open, out=claim, **objects, **self._options
         )
+        run.expect_pruning()
+        for hook_state in ddp_state.hook_states(trainer.strategy.model):
+            run.warn(
+                "hook",
+                f"the {type(hook_state).__name__} of DDP's communication hook is not saved, so it "
+                "starts afresh after a resume. For an exact resume, leave out ddp_comm_state",
+            )
         if fetcher.length is None:  # it is always ahead, to know which batch is the last one
             for loader in run.loaders:
                 loader.ahead = getattr(fetcher, "prefetch_batches", 0)

@@ -19,8 +19,8 @@ from hpctrain.callbacks import lightning_checkpoint as checkpoint
 from hpctrain.callbacks.attributes import ChangedAttributes
 from hpctrain.callbacks.followed import saved_object
 from hpctrain.callbacks.lightning_checkpoint import lightning
+from hpctrain.models.packing import pack
 from hpctrain.state import State
-from hpctrain.trainer.own_loop.nested import pack
 
 NAME = "lightning"
 """Of its part in a checkpoint."""

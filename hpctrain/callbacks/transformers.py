@@ -20,10 +20,10 @@ import torch
 from hpctrain.callbacks.attributes import ChangedAttributes
 from hpctrain.callbacks.followed import Followed, library
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.models.packing import unpack
 from hpctrain.runs.checkpoint import restore
 from hpctrain.trainer.own_loop.claim import Claim
 from hpctrain.trainer.own_loop.door import ranks_for
-from hpctrain.trainer.own_loop.nested import unpack
 from hpctrain.trainer.own_loop.tracked_loader import TrackedLoader
 from hpctrain.transport.communicator import Communicator
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 from collections import defaultdict
 from copy import deepcopy
 
@@ -164,9 +165,13 @@ def attributes(L, Base):
     class Counts(L.Callback):
         count = 0
 
+        def __init__(self):
+            self.torch, self.python = torch.Generator().manual_seed(1), random.Random(1)
+
         def on_train_batch_end(self, trainer, module, *_):
             self.count += 1
-            module.scale += 0.01 * self.count
+            module.scale += 0.01 * self.count * self.python.random()
+            module.scale += 0.01 * torch.rand((), generator=self.torch).item()
 
     return Module(), [Counts()]
 
@@ -318,8 +323,8 @@ def test_state_that_cannot_be_saved_is_named_in_the_first_job(tmp_path):
 
     run(fit, tmp_path / "run", case, 2)
     warned = dict(read_warnings(tmp_path / "run"))
-    assert "head of callback 0 (Average)" in warned["hook"]
-    assert "state_dict() and load_state_dict()" in warned["hook"]
+    assert "head of callback 0 (Average)" in warned["state"]
+    assert "state_dict() and load_state_dict()" in warned["state"]
     assert "StepLR was created during training" in warned["scheduler"]
 
 
