@@ -79,7 +79,7 @@ class Followed:
 
     def expect_pruning(self) -> None:
         """Local. Declare that a resume recreates the parameters that pruning renames."""
-        self._tracking._setup.recreated = ("_orig",)
+        self._tracking._setup.pruning_suffix = "_orig"
 
     def finish_restore(self) -> None:
         """Collective. Do now the second restore, which otherwise precedes the first batch."""
