@@ -157,7 +157,7 @@ def add_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
     present = set(pruned(module))
     for path, name in saved:
         if (path, name) not in present:
-            prune.identity(module.get_submodule(path), name)  # type: ignore[no-untyped-call]
+            prune.identity(module.get_submodule(path), name)
 
 
 def lottery_weights(trainer: Any) -> list[nn.Parameter]:
