@@ -12,6 +12,8 @@ import torch
 from torch import nn
 
 from hpctrain.errors import BackendError
+from hpctrain.models.packing import unpack
+from hpctrain.state import CONTENT, State
 from hpctrain.trainer.own_loop.door import ranks_for, script_on
 from hpctrain.trainer.own_loop.track import tracked
 from hpctrain.transport.communicator import Communicator
@@ -31,6 +33,14 @@ def library(package: str, *names: str) -> Any:
         if find_spec(name.partition(".")[0]):
             return import_module(name)
     raise BackendError(f"{package} is not installed: pip install {package}")
+
+
+def saved_object(part: State) -> dict[str, Any]:
+    """Return the `state_dict()` that a part of a checkpoint holds. Local."""
+    count = sum(name.isdigit() for name in part.tensors)
+    tensors = [part.tensors[str(index)].tensor for index in range(count)]
+    state: dict[str, Any] = unpack(str(part.counters[CONTENT]), tensors)
+    return state
 
 
 class Followed:
@@ -55,14 +65,25 @@ class Followed:
         tracking = script_on(ranks_for(comm)).tracking
         assert tracking is not None
         self._tracking = tracking
+        # The library or a callback holds these, and `ChangedAttributes` saves or names the others.
+        tracking.omissions.covered |= {"scheduler", "scaler", "average"}
         self.loaders = tracking.loaders.values()
         """As they are tracked."""
+        self.warn = tracking.warnings.warn
         for loader in self.loaders:
             loader.skip = 0  # no pass is empty
 
     def record(self, values: Mapping[str, Any]) -> None:
         """Local. Numbers for the next line of the record, as `Door.record` takes them."""
         self._tracking.lines.add(values, samples=1.0)
+
+    def expect_pruning(self) -> None:
+        """Local. Declare that a resume recreates the parameters that pruning renames."""
+        self._tracking._setup.pruning_suffix = "_orig"
+
+    def finish_restore(self) -> None:
+        """Collective. Do now the second restore, which otherwise precedes the first batch."""
+        self._tracking.between()
 
     def end(self) -> None:
         """Collective. The run is complete: started again, it has nothing left to do."""
