@@ -15,6 +15,7 @@ from hpctrain.errors import BackendError
 from hpctrain.models.packing import unpack
 from hpctrain.state import CONTENT, State
 from hpctrain.trainer.own_loop.door import ranks_for, script_on
+from hpctrain.trainer.own_loop.model import Model, ddp_of
 from hpctrain.trainer.own_loop.track import tracked
 from hpctrain.transport.communicator import Communicator
 
@@ -76,6 +77,11 @@ class Followed:
     def record(self, values: Mapping[str, Any]) -> None:
         """Local. Numbers for the next line of the record, as `Door.record` takes them."""
         self._tracking.lines.add(values, samples=1.0)
+
+    def expect_equal(self, wrapper: nn.Module) -> None:
+        """Local. If the library trains the model in DDP, name a rank whose parameters differ."""
+        if isinstance(self._door.model, Model):
+            self._door.model.ddp = ddp_of(wrapper)
 
     def expect_pruning(self) -> None:
         """Local. Declare that a resume recreates the parameters that pruning renames."""

@@ -103,6 +103,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             pl_module, optimizer, self._comm, is_open, out=claim, **objects, **self._options
         )
         run.expect_pruning()
+        run.expect_equal(trainer.strategy.model)
         for hook_state in ddp_state.hook_states(trainer.strategy.model):
             run.warn(
                 "hook",

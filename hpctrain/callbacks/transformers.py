@@ -131,6 +131,7 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
             trainer=self,
             **self._options,
         )
+        self._run.expect_equal(self._trainer.model_wrapped)
         self._attributes = self._watch_attributes(made["model"], self._run)
         (tracked,) = self._run.loaders
         if self._ended:

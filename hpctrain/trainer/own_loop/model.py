@@ -80,7 +80,7 @@ class Model:
             unused.close()
 
 
-def wrappers_of(model: Any) -> list[Any]:
+def _layers(model: Any) -> list[Any]:
     """Return the model and what is inside DDP and torch.compile, outermost first. Local."""
     layers = [model]
     while isinstance(model, nn.Module):
@@ -92,4 +92,10 @@ def wrappers_of(model: Any) -> list[Any]:
 
 def unwrapped(model: Any) -> Any:
     """Return the model inside torch's wrappers, in whatever order they were applied. Local."""
-    return wrappers_of(model)[-1]
+    return _layers(model)[-1]
+
+
+def ddp_of(model: nn.Module) -> nn.Module | None:
+    """Return the `DistributedDataParallel` among a model's wrappers, if there is one. Local."""
+    kind = nn.parallel.DistributedDataParallel
+    return next((layer for layer in _layers(model) if isinstance(layer, kind)), None)

@@ -36,11 +36,14 @@ class ScriptSetup:
         self._state, self._warnings = state, warnings
         self._settings = _settings(state)
         self._trainable = {name: p.requires_grad for name, p in state.named_parameters().items()}
+        self.pruning_suffix = ""
+        """What pruning appends to a name, where a library's callback restores the masks."""
 
     def counters(self) -> dict[str, Counter]:
         """Return what a checkpoint keeps, and warn of parameters that a resume would lack."""
         named = self._state.named_parameters()
-        if added := [name for name in named if name not in self._trainable]:
+        known = {name.removesuffix(self.pruning_suffix) for name in self._trainable}
+        if added := [n for n in named if n.removesuffix(self.pruning_suffix) not in known]:
             self._warnings.warn(
                 "state",
                 f"the loop has added parameters such as {added[0]}. A resume fails unless the "

@@ -19,7 +19,7 @@ from hpctrain.errors import UsageError, say
 from hpctrain.models.spread import reshard
 from hpctrain.trainer.cores import find_cores
 from hpctrain.trainer.own_loop.door import Door, finish_joined, ranks_for, script_on
-from hpctrain.trainer.own_loop.model import Model, unwrapped, wrappers_of
+from hpctrain.trainer.own_loop.model import Model, ddp_of, unwrapped
 from hpctrain.trainer.own_loop.this_rank import ddp_command
 from hpctrain.trainer.own_loop.together import each, together
 from hpctrain.transport.communicator import Communicator
@@ -113,8 +113,7 @@ def tracked(
         _require_together(ranks)
     plain = together([*map(_plain, each(optimizer))])
     _require_trained(inner, plain)
-    ddp = [w for w in wrappers_of(model) if isinstance(w, nn.parallel.DistributedDataParallel)]
-    door = Door(ranks, Model(inner, plain, is_open, *ddp[:1]))
+    door = Door(ranks, Model(inner, plain, is_open, ddp_of(model)))
     if (remark := find_cores(ranks).remark) and ranks.rank == 0:
         say(remark)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
