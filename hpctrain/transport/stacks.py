@@ -37,12 +37,18 @@ os.register_at_fork(
 
 
 def thread_stacks() -> dict[int, list[FrameType]]:
-    """Return the frames of every thread by its identifier, innermost frame first. Local."""
+    """Return the frames of every thread by its identifier, innermost frame first. Local.
+
+    The caller's stack starts above the caller's own frame. That frame would form a reference cycle
+    with the result, and keep a step's gradients alive until the next garbage collection.
+    """
     with _READING:
         was_enabled = gc.isenabled()
         gc.disable()
         try:
-            return {thread: _outwards(frame) for thread, frame in sys._current_frames().items()}
+            frames: dict[int, FrameType | None] = {**sys._current_frames()}
+            frames[threading.get_ident()] = sys._getframe(1).f_back
+            return {thread: _outwards(frame) for thread, frame in frames.items()}
         finally:
             if was_enabled:
                 gc.enable()

@@ -6,10 +6,12 @@ import gc
 import sys
 import threading
 import time
+import weakref
 from pathlib import Path
 
 import pytest
 
+from hpctrain.transport.stacks import locate
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 
@@ -66,3 +68,20 @@ def test_a_silenced_watchdog_has_no_thread_that_could_still_use_mpi():
         return threads[0].is_alive()
 
     assert run_threads(1, run) == [False]
+
+
+def test_a_look_keeps_no_variable_of_the_watched_thread_alive():
+    """Otherwise each look during an optimizer's step would hold that step's gradients."""
+
+    def step():
+        gradient = threading.Event()
+        look = threading.Thread(target=locate, args=[threading.get_ident()])
+        look.start()
+        look.join()
+        return weakref.ref(gradient)
+
+    gc.disable()
+    try:
+        assert step()() is None
+    finally:
+        gc.enable()
