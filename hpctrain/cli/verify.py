@@ -18,7 +18,9 @@ def verify(
         list[str] | None,
         typer.Argument(metavar="PROGRAM", help="A Python script with its arguments."),
     ] = None,
-    ranks: Annotated[int, typer.Option(min=2, help="Number of ranks to run it on.")] = 2,
+    ranks: Annotated[
+        int, typer.Option(min=1, help="Number of ranks; 1 only rehearses a resume.")
+    ] = 2,
     steps: Annotated[
         int,
         typer.Option(
@@ -57,7 +59,8 @@ def _show(report: Report) -> None:
     from hpctrain.doctor.report import show_findings
 
     console = make_console()
-    console.print(f"{report.command}: {report.ranks} ranks against one process\n", markup=False)
+    what = f"{report.ranks} ranks against one process" if report.ranks > 1 else "one rank"
+    console.print(f"{report.command}: {what}\n", markup=False)
     show_findings(report.findings, console)
     outputs = [one.values["said"] for one in report.findings if "said" in one.values]
     if outputs and (said := outputs[-1]):

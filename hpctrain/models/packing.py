@@ -212,8 +212,8 @@ class _Packer:
                 return {"object": {"list": content}}
         error = UsageError(
             f"{what} is a {type(value).__module__}.{type(value).__qualname__}; only numbers, text, "
-            "tensors, and lists and dictionaries of these are kept or sent. Leave it out of the "
-            "object's state_dict()"
+            "tensors, and lists and dictionaries of these are kept or sent. Let state_dict() give "
+            "its tensors and numbers in its place, and let load_state_dict() rebuild it from them"
         )
         if self.skipped is None:
             raise error

@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import hpctrain
+from hpctrain.data.seeding import SeedingIndex
 from hpctrain.verify.files import divert_files, instead
 from hpctrain.verify.record import CannotFollow, ScriptRecorder
 
@@ -85,10 +86,16 @@ def _loaders(seen: ScriptRecorder) -> None:
 
         return __iter__
 
+    def index(read: Any, iterator: Any) -> Any:
+        """A tracked loader wraps its indices for the workers that it still expects."""
+        found = read(iterator)
+        is_wrapped = isinstance(found, SeedingIndex) and not iterator._num_workers
+        return found._index if is_wrapped else found
+
     instead(DataLoader, "__iter__", here)
     instead(DataLoader, "__len__", lambda f: lambda one: seen.length(partial(f, one)))
     each: Any = _BaseDataLoaderIter
-    instead(each, "_next_index", lambda f: lambda one: seen.places(one, partial(f, one)))
+    instead(each, "_next_index", lambda f: lambda one: seen.places(one, partial(index, f, one)))
     instead(each, "__next__", lambda f: lambda one: seen.batch(one, partial(f, one)))
 
 

@@ -40,7 +40,9 @@ def differing(straight: Snapshot, resumed: Snapshot, tolerance: float = 0.0) -> 
     return [
         Lost(path, leaf, resumed[path])
         for path, leaf in straight.items()
-        if path in resumed and distance(leaf.value, resumed[path].value) > tolerance
+        if path in resumed
+        and distance(leaf.value, resumed[path].value) > tolerance
+        and not path.endswith(".defaults.__len__()")  # an optimizer's load adds a default
     ] + [  # a variable that starts as None, and holds a container or an object later
         Lost(path, inner._replace(value=inner.value._replace(text="set")), leaf)
         for path, leaf in resumed.items()
@@ -51,10 +53,11 @@ def differing(straight: Snapshot, resumed: Snapshot, tolerance: float = 0.0) -> 
 def one_per_owner(lost: Iterable[Lost]) -> list[Lost]:
     """Keep one value of each owner, the likeliest causes first. Local."""
 
-    def place(one: Lost) -> tuple[int, bool, bool]:
+    def place(one: Lost) -> tuple[int, bool, bool, bool]:
         leaf = one.straight
         return (
             _ORDER.index(leaf.kind),
+            one.is_index,
             one.name != one.path,
             leaf.is_array == (leaf.kind == "object"),
         )
@@ -109,10 +112,7 @@ def _remedy(lost: Lost) -> str:
     if kind == "object":
         return f"add {keyword}={owner} to track(...), and create {owner} before that call"
     if kind == "generator":
-        return (
-            "seed {names} from the step at every step, or pass track an object whose state_dict() "
-            "and load_state_dict() get and set the generator's state"
-        )
+        return f"add {keyword}={owner} to track(...), which saves a random generator"
     inside = lost.path.removeprefix(owner)
     if inside.startswith("['"):
         return f"add {keyword}={owner} to track(...), which saves a dictionary"
@@ -122,7 +122,7 @@ def _remedy(lost: Lost) -> str:
             f"{keyword}={owner} to track(...)"
         )
     if lost.is_index:
-        return "count {names} from where the epoch resumes: enumerate(loader, loader.first_batch)"
+        return "if {names} counts an epoch's batches: enumerate(loader, loader.first_batch)"
     return (
         "keep {names} in a dictionary that the loop reads and writes, and add it: "
         "track(..., state=state)"

@@ -18,7 +18,7 @@ import hpctrain
 from hpctrain.doctor.finding import Finding, worst
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError, UsageError
 from hpctrain.launch.here import launcher
-from hpctrain.trainer.own_loop.variables import OUT, WALLTIME
+from hpctrain.trainer.own_loop.variables import OUT, TRAINS_ALONE, WALLTIME
 
 _LEAVES_S = 60.0
 
@@ -50,7 +50,7 @@ def verify(
 
     Args:
         words: As it is started without a launcher.
-        ranks: Their number.
+        ranks: Their number. With 1, only the resume is rehearsed.
         steps: Updates.
         limit_s: How long it may stand still.
         again: More words with which it goes on from what it has saved.
@@ -91,18 +91,18 @@ def verify(
                 shutil.rmtree(folder / made, ignore_errors=True)
             said = record("once", steps, steps)
         facts = _facts(folder)
-        if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
-            record("again", 2, 2, *again)
-        command = [*python, "-m", "hpctrain.verify.alone", name, str(ranks), str(limit_s), *script]
-        more = _run(command, environment, folder, [folder / "found.json"])
-        if not (folder / "found.json").exists():
-            raise BackendError(f"the comparison has failed:\n{said}{more}")
-        findings = [Finding(**one) for one in json.loads((folder / "found.json").read_text())]
-        if findings[-1].check == "followed":
-            findings[-1].values.setdefault("said", said)
-        elif again and worst(findings) != "fault" and findings[-1].check != "resume":
-            why = "with --again the script loads no file that it has saved with torch.save"
-            findings.append(Finding("resume", "note", f"not compared: {why}"))
+        findings = [] if facts.get("is_tracked") else [_nothing_to_do(said)]
+        if ranks > 1:
+            if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
+                record("again", 2, 2, *again)
+            alone = [*python, "-m", "hpctrain.verify.alone", name, str(ranks), str(limit_s)]
+            more = _run([*alone, *script], environment, folder, [folder / "found.json"])
+            findings = _compared(folder, said, more, again=bool(again))
+            if TRAINS_ALONE in findings[-1].values.get("said", ""):
+                text = f"the script has no process group, so it cannot run on {ranks} ranks"
+                fix = "for a script of one process, use --ranks 1; its resume is rehearsed that way"
+                findings = [Finding("followed", "warning", text, fix)]
+                findings += verify(words, 1, steps, limit_s).findings
         if facts.get("is_tracked"):
             from hpctrain.verify.rehearsal import rehearse
 
@@ -111,6 +111,24 @@ def verify(
 
             findings += rehearse(job, folder, ranks, facts["update_s"], facts["passes"])
     return Report(" ".join(words), ranks, tuple(findings))
+
+
+def _compared(folder: Path, said: str, said_alone: str, *, again: bool) -> list[Finding]:
+    """Read the findings of the comparison with one process."""
+    if not (folder / "found.json").exists():
+        raise BackendError(f"the comparison has failed:\n{said}{said_alone}")
+    findings = [Finding(**one) for one in json.loads((folder / "found.json").read_text())]
+    if findings[-1].check == "followed":
+        findings[-1].values.setdefault("said", said)
+    elif again and worst(findings) != "fault" and findings[-1].check != "resume":
+        why = "with --again the script loads no file that it has saved with torch.save"
+        findings.append(Finding("resume", "note", f"not compared: {why}"))
+    return findings
+
+
+def _nothing_to_do(said: str) -> Finding:
+    text = "one rank can only rehearse a resume, and the script has not reached hpctrain.track"
+    return Finding("followed", "warning", text, values={"said": said})
 
 
 def _facts(folder: Path) -> dict[str, Any]:

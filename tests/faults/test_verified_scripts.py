@@ -123,9 +123,31 @@ def test_what_cannot_be_followed_is_not_passed(tmp_path):
 def test_a_forgotten_average_is_named_in_a_scratch_run_folder(tmp_path):
     script = tmp_path / "train.py"
     text = (ROOT / "tests/verify/tracked.py").read_text()
-    script.write_text(text.replace("sys.argv[1:]", '["long", "average"]'))
+    script.write_text(text.replace("sys.argv[1:]", '["long", "average", "worker"]'))
     found = verified(script, tmp_path)
     last = found["findings"][-1]
     assert (found["exit_code"], last["check"]) == (65, "resume"), last
     assert "add average=average to track" in last["fix"]
+    assert "followed" not in [one["check"] for one in found["findings"]]
     assert [*tmp_path.iterdir()] == [script]
+
+
+def test_a_script_without_a_process_group_is_rehearsed_on_one_rank(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import torch, hpctrain\n"
+        "torch.manual_seed(0)\n"
+        "model, scale = torch.nn.Linear(2, 1), 1.0\n"
+        "optimizer = torch.optim.SGD(model.parameters(), lr=0.1)\n"
+        "loader = torch.utils.data.DataLoader(torch.randn(20, 2), 2)\n"
+        "for epoch in hpctrain.track(model, optimizer, loader=loader).epochs(3):\n"
+        "    for batch in loader:\n"
+        "        scale *= 0.9\n"
+        "        optimizer.zero_grad()\n"
+        "        (scale * model(batch).square().mean()).backward()\n"
+        "        optimizer.step()\n"
+    )
+    found = verified(script, tmp_path)
+    first, *_, last = found["findings"]
+    assert (found["exit_code"], "--ranks 1" in first["fix"]) == (65, True), found
+    assert "keep scale in a dictionary" in last["fix"]

@@ -11,10 +11,15 @@ from pathlib import Path
 import torch
 from torch import distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import (
+    default_hooks,
+    post_localSGD_hook,
+    powerSGD_hook,
+)
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
-from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.distributed.optim import PostLocalSGDOptimizer, ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain.transport import mpi
@@ -52,6 +57,15 @@ def powersgd(given=True):
     state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2, min_compression_rate=0.5)
     model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return Script(model, given={"hook": state} if given else {})
+
+
+def post_local_sgd():
+    model, (alone, _) = DistributedDataParallel(mlp()), dist.new_subgroups(1)
+    state = post_localSGD_hook.PostLocalSGDState(None, alone, start_localSGD_iter=2)
+    model.register_comm_hook(state, post_localSGD_hook.post_localSGD_hook)
+    inner = torch.optim.AdamW(model.parameters(), lr=0.05)
+    optimizer = PostLocalSGDOptimizer(inner, PeriodicModelAverager(period=5, warmup_steps=2))
+    return Script(model, optimizer, {"hook": state})
 
 
 def forgotten_hook():
@@ -101,7 +115,7 @@ class ShardedAccumulation(Script):
 
 CASES = [
     experts, zero, fsdp1, compiled_ddp, compiled_average, powersgd, forgotten_hook, stateless_hook,
-    Rewraps, Drifts, ShardedAccumulation,
+    post_local_sgd, Rewraps, Drifts, ShardedAccumulation,
 ]  # fmt: skip
 
 if __name__ == "__main__":

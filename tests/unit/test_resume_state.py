@@ -215,6 +215,30 @@ def test_a_parameter_of_the_optimizer_that_no_module_holds(tmp_path):
     exact(Tempered, tmp_path)
 
 
+def test_float32_state_of_a_bfloat16_model(tmp_path):
+    class Master(torch.optim.Optimizer):
+        @torch.no_grad()
+        def step(self):
+            for p in self.param_groups[0]["params"]:
+                master = self.state[p].setdefault("master", p.float())
+                p.copy_(master.sub_(p.grad, alpha=0.01))
+
+    class Half(Script):
+        def __init__(self):
+            net = mlp().bfloat16()
+            super().__init__(net, Master(net.parameters(), {}))
+
+        def loss(self, inputs):
+            return super().loss(inputs.bfloat16())
+
+    exact(Half, tmp_path)
+
+
+def test_what_is_no_optimizer_is_refused(tmp_path):
+    with pytest.raises(RankError, match="the optimizer is a str. Give track a torch.optim"):
+        run_threads(1, lambda comm: run(Script(optimizer="adam"), comm, tmp_path))
+
+
 def test_the_sparse_momentum_of_an_embedding(tmp_path):
     class Embeds(Script):
         def __init__(self):

@@ -58,7 +58,11 @@ def findings(*given, ranks=1):
     [
         (lambda n: {"own": Counter(n)}, "own.count is 1 after the resume, and 4", "add own=own"),
         (lambda n: {"ema": {"w": torch.full((3,), 1.0 * n)}}, "ema['w'] is", "add ema=ema"),
-        (lambda n: {"rng": np.random.default_rng(n)}, "rng is the random state", "seed rng"),
+        (
+            lambda n: {"rng": np.random.default_rng(n)},
+            "rng is the random state",
+            "add rng=rng to track",
+        ),
     ],
 )
 def test_lost_state_is_a_fault_with_its_remedy(variables, text, fix):

@@ -19,7 +19,9 @@ def main(words):
     torch.manual_seed(0)
     inputs = torch.randn(20_000 if "long" in words else 160, 8)
     data = TensorDataset(inputs, inputs.sum(1, keepdim=True).sin())
-    loader = DataLoader(data, batch_size=8, sampler=DistributedSampler(data))
+    loader = DataLoader(
+        data, 8, sampler=DistributedSampler(data), num_workers=words.count("worker")
+    )
     net = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, 1))
     teacher = copy.deepcopy(net).requires_grad_(False)
     if "fsdp" in words:

@@ -115,6 +115,22 @@ class KeptOptimizer(Kept):
         return {i: p for i, p in enumerate(held) if id(p) not in saved and not is_spread(p)}
 
 
+class OptimizerWrapper:
+    """What a wrapper's `state_dict()` holds beyond that of the optimizer inside it. Local."""
+
+    def __init__(self, wrapper: Any, inner: torch.optim.Optimizer) -> None:
+        self._wrapper, self._inner = wrapper, inner
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the wrapper's own entries, such as the step count of post-local SGD."""
+        inner = self._inner.state_dict()
+        return {key: value for key, value in self._wrapper.state_dict().items() if key not in inner}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore them through the wrapper's `load_state_dict()`."""
+        self._wrapper.load_state_dict(self._wrapper.state_dict() | state)
+
+
 def _is_zero(optimizer: Any) -> bool:
     """`ZeroRedundancyOptimizer.state_dict()` needs a gather; each rank saves its own share."""
     return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
@@ -139,4 +155,19 @@ def _load_local_state(optimizer: Any, state: Any) -> None:
         optimizer, state = optimizer.optim, state["share"]
     optimizer.load_state_dict(state)
     if isinstance(optimizer, torch.optim.Optimizer):
+        _undo_casts(optimizer, state)
         lay_like_parameters(optimizer)
+
+
+def _undo_casts(optimizer: torch.optim.Optimizer, state: Any) -> None:
+    """Put back what torch has cast to the parameters' dtype, such as float32 master weights."""
+    if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
+        return
+    indices = [index for group in state["param_groups"] for index in group["params"]]
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    for index, parameter in zip(indices, parameters, strict=True):
+        stored = state["state"].get(index)
+        for key, value in stored.items() if isinstance(stored, dict) else ():
+            loaded = optimizer.state[parameter].get(key)
+            if isinstance(value, Tensor) and getattr(loaded, "dtype", value.dtype) != value.dtype:
+                optimizer.state[parameter][key] = value.to(loaded.device)

@@ -22,6 +22,7 @@ from hpctrain.trainer.own_loop.door import Door, finish_joined, ranks_for, scrip
 from hpctrain.trainer.own_loop.model import Model, ddp_of, unwrapped
 from hpctrain.trainer.own_loop.this_rank import ddp_command
 from hpctrain.trainer.own_loop.together import each, together
+from hpctrain.trainer.own_loop.variables import TRAINS_ALONE
 from hpctrain.transport.communicator import Communicator
 
 
@@ -74,6 +75,12 @@ def track(
     scaler = getattr(each(given)[0], "scaler", None) if gathers else None  # Accelerate's own
     if scaler is not None and not any(one is scaler for one in objects.values()):
         objects["accelerate.scaler"] = scaler
+    for index, member in enumerate(each(given)):
+        *wrappers, inner = (one for one in _layers(member) if not _is_accelerates(one))
+        if wrappers and hasattr(wrappers[0], "load_state_dict"):
+            from hpctrain.trainer.own_loop.kept_optimizer import OptimizerWrapper
+
+            objects[f"optimizer.wrapper.{index}"] = OptimizerWrapper(wrappers[0], inner)
     door = tracked(model, given, comm, lambda: not getattr(gathers, "sync_gradients", True))
     door.track(
         out=out,
@@ -121,12 +128,33 @@ def tracked(
     return door
 
 
+def _is_accelerates(optimizer: Any) -> bool:
+    """Accelerate's wrapper has no state of its own but the loss scaler."""
+    return type(optimizer).__module__.startswith("accelerate.")
+
+
 def _plain(optimizer: Any) -> torch.optim.Optimizer:
-    """Local. The optimizer itself: Accelerate's stands around it, and takes no hooks."""
-    while not hasattr(optimizer, "_optimizer_step_post_hooks"):
-        optimizer = optimizer.optimizer
-    found: torch.optim.Optimizer = optimizer
+    """Return the optimizer inside wrappers that take no hooks, such as Accelerate's. Local."""
+    found: torch.optim.Optimizer = _layers(optimizer)[-1]
     return found
+
+
+def _layers(optimizer: Any) -> list[Any]:
+    """Return an optimizer and those inside it, outermost first. Local.
+
+    Raises:
+        UsageError: It is no optimizer of torch, and wraps none.
+    """
+    if hasattr(optimizer, "_optimizer_step_post_hooks"):
+        return [optimizer]
+    members = [getattr(optimizer, "optimizer", None), *getattr(optimizer, "__dict__", {}).values()]
+    inner = next((one for one in members if hasattr(one, "param_groups")), None)
+    if inner is None:
+        raise UsageError(
+            f"the optimizer is a {type(optimizer).__name__}. Give track a torch.optim.Optimizer, "
+            "a wrapper that has one as an attribute, or a list of these"
+        )
+    return [optimizer, *_layers(inner)]
 
 
 def _require_together(comm: Communicator) -> None:
@@ -138,8 +166,8 @@ def _require_together(comm: Communicator) -> None:
     ranks = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
     if comm.size not in (1, ranks) and "horovod.torch" not in sys.modules:
         raise UsageError(
-            f"{comm.size} ranks have started, and torch.distributed joins {ranks}: each would "
-            f"train alone. Start the script with {ddp_command(comm.size)}, and let it call "
+            f"{comm.size} ranks have started, and torch.distributed joins {ranks}: "
+            f"{TRAINS_ALONE}. Start the script with {ddp_command(comm.size)}, and let it call "
             "torch.distributed.init_process_group() before hpctrain.track, or use hpctrain.attach. "
             "Accelerate does so on CPUs where ACCELERATE_USE_CPU=true is set"
         )

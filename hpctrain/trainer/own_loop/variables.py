@@ -10,6 +10,8 @@ WALLTIME = "HPCTRAIN_WALLTIME"
 """Seconds from the start of the process in which it has to save and stop."""
 START_FOLDER = "HPCTRAIN_START_FOLDER"
 """The working directory in which the script was started."""
+TRAINS_ALONE = "each would train alone"
+"""Words of the error for ranks without a process group, by which `hpctrain verify` knows it."""
 
 
 def start_folder(*, interactive: bool) -> Path:
