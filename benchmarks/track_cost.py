@@ -75,7 +75,7 @@ def step(width: int, blocks: int) -> str:
 
 def save(epochs: int) -> str:
     """Measure the pause of a save and the peak memory of each rank."""
-    model, optimizer, loader = build(2048, 24, 2, 40)
+    model, optimizer, loader = build(2048, 24, 2, 24)
     pauses_s: list[float] = []
     with hpctrain.track(model, optimizer, loader=loader, every=1, keep=1) as track:
         for _ in track.epochs(epochs):

@@ -23,6 +23,7 @@ _TRACKED = ("hpctrain.trainer.own_loop.tracking", "hpctrain.callbacks.followed")
 def main(folder: Path, steps: int, epoch: int, limit_s: float, words: list[str]) -> None:
     """Record so many updates of the script, `epoch` of them in an epoch. Collective."""
     launch = launch_from_environment()
+    folder.mkdir(exist_ok=True)
     os.environ.update(ddp.variables(launch, folder, words))
     rank, size = launch.rank, launch.size or 1
 
