@@ -123,7 +123,9 @@ def _step_size(steps: Sequence[Step], alone: Step, every: Sequence[list[Step]]) 
     if mine.number and often[0] != often[1] and not mine.accelerated:
         return fault("schedule", mine, ranks=often[0], alone=often[1], lr=mine.lr)
     if not mine.lr:
-        return Finding("step size", "note", "not compared: the optimizer's groups have no lr")
+        return Finding(
+            "step size", "note", "not compared: the optimizer's groups have no learning rate"
+        )
     text = ", ".join(f"{one:g}" for one in mine.lr[:4])
     if _ratios([mine], [alone]) == {1.0}:
         return Finding("step size", "ok", text)

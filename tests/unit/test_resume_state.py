@@ -334,6 +334,31 @@ def test_ranks_with_models_of_their_own(tmp_path):
         run_threads(1, lambda comm: run(make(comm), comm, tmp_path / "stopped"))
 
 
+def test_averaged_weights_that_differ_between_ranks_fit_another_world_size(tmp_path):
+    def script(comm):
+        net, average = mlp().requires_grad_(False), mlp()
+        average[0].bias.data.fill_(comm.rank + 1)
+        idle = Script(net, torch.optim.SGD(net.parameters()), {"ema": average})
+        idle.batch = lambda *_: None
+        return idle
+
+    run_threads(2, lambda comm: run(script(comm), comm, tmp_path, 2))
+
+    def resume(comm):
+        run(resumed := script(comm), comm, tmp_path)
+        return resumed.given["ema"][0].bias[0].item()
+
+    assert run_threads(3, resume) == [1.0] * 3
+
+
+def test_an_object_that_only_one_rank_gives_is_refused(tmp_path):
+    def start(comm):
+        run(Script(given={} if comm.rank else {"ema": mlp()}), comm, tmp_path)
+
+    with pytest.raises(RankError, match=r"rank 0 gives track \['ema', 'loader'\], and rank 1"):
+        run_threads(2, start)
+
+
 def test_only_what_differs_is_stored_per_rank(tmp_path):
     def make():
         net = mlp()

@@ -47,7 +47,8 @@ class ScriptState:
         warnings: Takes what cannot be saved or restored.
 
     Raises:
-        UsageError: An object has no state that hpctrain could save, or its name is reserved.
+        UsageError: An object has no state that hpctrain could save, its name is reserved, or
+            not all ranks give it.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class ScriptState:
     ) -> None:
         if taken := sorted(_RESERVED & objects.keys()):
             raise UsageError(f"sync.track({taken[0]}=...): hpctrain's own; take another name")
+        _require_same_names(comm, sorted(objects))
         self.models, self._size, self._warnings = models, comm.size, warnings
         self.replicas = next((model.replicas for model in models if model.replicas), None)
         self.optimizers = [one for model in models for one in each(model.optimizer)]
@@ -143,8 +145,16 @@ class ScriptState:
 
     def expectations(self, parts: Mapping[str, State]) -> dict[str, Expectation]:
         """Return which of the parts are compared between the ranks, and how. Local."""
+        optimizers = [kept.kept for kept in self.kept.values() if isinstance(kept, KeptOptimizer)]
+        trained = {id(p) for one in optimizers for g in one.param_groups for p in g["params"]}
+        # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
+        sharded = set(self.trained) | {
+            name
+            for name, module in self.modules.items()
+            if not trained.isdisjoint(map(id, module.parameters()))
+        }
         found = {
-            name: Expectation(sharded=isinstance(kept, (KeptModule, KeptOptimizer)))
+            name: Expectation(sharded=name in sharded)
             for name, kept in self.kept.items()
             if name not in self.loaders or isinstance(kept.kept, GivenLoader)
         }
@@ -245,6 +255,17 @@ class ScriptState:
         if self.replicas is not None:
             parts = {name: self.replicas.each_its_own(part) for name, part in parts.items()}
         return parts
+
+
+def _require_same_names(comm: Communicator, names: list[str]) -> None:
+    """Refuse objects that only some ranks give: no resume could restore them. Collective."""
+    by_rank = comm.allgather_json(names)
+    if rank := next((rank for rank, other in enumerate(by_rank) if other != by_rank[0]), None):
+        raise UsageError(
+            f"rank 0 gives track {by_rank[0]}, and rank {rank} gives {by_rank[rank]}. All ranks "
+            "must give the same names. Put what only one rank has into a dictionary, which may "
+            "be empty on the others"
+        )
 
 
 @contextmanager
