@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
+from types import MethodType
 from typing import Any
 
 import numpy as np
@@ -44,7 +45,12 @@ class _Holder:
     """Attributes that hold an object with a known state, such as a generator or a scheduler."""
 
     def attributes(self) -> dict[str, Any]:
-        found = dict(vars(self.value))
+        # Under DDP, Lightning assigns the module's own `forward` to it at every step.
+        found = {
+            name: value
+            for name, value in vars(self.value).items()
+            if not (isinstance(value, MethodType) and value.__self__ is self.value)
+        }
         if isinstance(self.value, nn.Module):
             buffers, transient = self.value._buffers, self.value._non_persistent_buffers_set
             found |= {name: buffers[name] for name in transient if name in buffers}

@@ -256,10 +256,11 @@ from hpctrain.callbacks.lightning import Track
 class Module(L.LightningModule):
     def __init__(self):
         super().__init__()
-        self.net = net
+        self.net, self.weight = net, 1.0
 
     def training_step(self, batch, number):
-        loss = self.net(batch).square().mean()
+        self.weight *= 0.9
+        loss = self.weight * self.net(batch).square().mean()
         note(self.current_epoch, number, batch.sum().item(), loss.item())
         return loss
 
@@ -317,6 +318,7 @@ def test_two_ranks_stopped_by_a_signal(name, run_ranks, tmp_path):
     assert stopped.returncode == EXIT_STOPPED, stopped.stderr
     ended = start("parts")
     assert ended.returncode == 0, ended.stderr
+    assert "hpctrain: warning" not in whole.stderr + stopped.stderr + ended.stderr
     for rank in range(2):
         parts, whole = (Path(f"{tmp_path / n}-seen.{rank}").read_text() for n in ("parts", "whole"))
         assert parts == whole, f"stopped after {stop_at} batches"
