@@ -12,6 +12,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Generator, Iterator, Mapping
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -84,6 +85,17 @@ def hooks_of_pytest() -> Iterator[None]:
     hooks = sys.excepthook, threading.excepthook
     yield
     sys.excepthook, threading.excepthook = hooks
+
+
+@pytest.fixture(autouse=True)
+def lightning_without_mpi(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep Lightning from calling an MPI that an earlier test has loaded and not started.
+
+    Lightning asks MPI for the world size wherever mpi4py is installed, and MPI would then abort.
+    """
+    if "callback" in request.path.name and "mpi4py.MPI" in sys.modules and find_spec("lightning"):
+        target = "lightning.fabric.plugins.environments.MPIEnvironment.detect"
+        monkeypatch.setattr(target, staticmethod(lambda: False))
 
 
 @pytest.fixture(scope="session")
