@@ -98,7 +98,7 @@ horovod: ## Build Horovod for the active environment, keep the wheel, install it
 	@[ -x "$$(command -v $(HOROVOD_PYTHON))" ] || { \
 	  echo "make horovod: no environment is active and .venv does not exist: activate the one that" \
 	    "holds hpctrain, name its Python (make horovod PYTHON=...), or run: make setup" >&2; exit 2; }
-	@$(HOROVOD_PYTHON) tools/build_horovod.py
+	@$(HOROVOD_PYTHON) -m hpctrain horovod
 
 clean: ## Remove .venv and what tools left; kept wheels and runs stay
 	@rm -rf .venv .venv.old-* .venv.lock .venv.log build dist ./*.egg-info \

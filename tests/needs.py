@@ -17,7 +17,7 @@ def why_no_horovod() -> str:
     try:
         why = json.loads(Path(sys.prefix, "hpctrain-setup.json").read_text())["no horovod"]
     except (OSError, ValueError, KeyError):
-        why = "make horovod"  # an environment of somebody's own
+        why = "hpctrain horovod"  # an environment of somebody's own
     return f"Horovod is not installed: {why}"
 
 

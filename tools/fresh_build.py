@@ -3,14 +3,31 @@
 from __future__ import annotations
 
 import shutil
+from pathlib import Path
 
 from setuptools.command.build import build
 
+IMAGE_SOURCE = "hpctrain/launch/image_source"
+"""Folder in the wheel from which `hpctrain container build` works without a checkout."""
+IMAGE_FILES = (
+    "README.md",
+    "containers/*",
+    "pyproject.toml",
+    "tools/fresh_build.py",
+    "tools/lock/dev.txt",
+)
+"""The files of a checkout that a container image is built from, apart from the package itself."""
+
 
 class FreshBuild(build):  # type: ignore[misc] # setuptools has no types
-    """Removes what an earlier build left in build/: a wheel holds all that lies there."""
+    """Builds into an empty folder, and adds the files that container images are built from."""
 
     def run(self) -> None:
-        """Empty the folder, then build into it."""
+        """Empty the folder, since a wheel holds all that lies there, then build into it."""
         shutil.rmtree(self.build_lib, ignore_errors=True)
         super().run()
+        for pattern in IMAGE_FILES:
+            for source in Path().glob(pattern):
+                target = Path(self.build_lib, IMAGE_SOURCE, source)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(source, target)

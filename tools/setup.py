@@ -23,10 +23,12 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import mpi_site
-from steps import (
-    ROOT,
-    TOOLS,
+TOOLS = Path(__file__).resolve().parent
+ROOT = TOOLS.parent
+sys.path.insert(0, str(ROOT))  # nothing is installed yet
+
+from hpctrain.launch.install import mpi_site  # noqa: E402
+from hpctrain.launch.install.commands import (  # noqa: E402
     Clock,
     Commands,
     SetupError,
@@ -42,12 +44,24 @@ VENV = ROOT / ".venv"
 BIN = VENV / "bin"
 LOCK = TOOLS / "lock"
 STAMPS = "hpctrain-setup.json"
-HOROVOD_SOURCES = [TOOLS / "build_horovod.py", LOCK / "horovod-build.txt"]
+HOROVOD_SOURCES = [
+    ROOT / "hpctrain/launch/install" / name for name in ("horovod_build.py", "horovod-build.txt")
+]
 NO_HOROVOD = "no horovod"
 """Entry of the stamps that says why Horovod is missing; tests/needs.py reads it."""
 CHECKOUT = "checkout"
 """Entry of the stamps that says which checkout an environment was made for."""
 FOR_TRAINING = ("environment", "torch", "hpctrain")
+BUILD_HOROVOD = """
+import sys
+from hpctrain.launch.install.commands import SetupError, end_on_sigterm
+from hpctrain.launch.install.horovod_build import install_horovod
+end_on_sigterm()
+try:
+    install_horovod()
+except SetupError as error:
+    sys.exit(error.line)
+"""
 PROVE = """
 import os
 from mpi4py import MPI
@@ -206,7 +220,7 @@ def match_mpi4py(site: mpi_site.SiteMpi | None, commands: Commands) -> None:
 
 def add_horovod(stamps: Stamps, commands: Commands) -> None:
     """Build Horovod or take the kept wheel; where that fails, remember why and go on without."""
-    why = commands.talk([BIN / "python", TOOLS / "build_horovod.py", "--brief"])
+    why = commands.talk([BIN / "python", "-c", BUILD_HOROVOD])
     if not why:
         launch: list[str | Path] = [TOOLS / "launch", "2", "--", BIN / "python", "-W", "ignore"]
         try:

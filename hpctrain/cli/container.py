@@ -50,6 +50,10 @@ def build(
     cuda: Annotated[
         bool, typer.Option("--cuda", help="For NVIDIA GPUs: Horovod with NCCL.")
     ] = False,
+    requirements: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="A pip requirements file of more packages to install."),
+    ] = None,
     build_arg: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME=VALUE", help="A build argument; see the definition file."),
@@ -57,35 +61,43 @@ def build(
     bind: Bind = None,
     source: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Checkout of hpctrain that goes into the image."),
+        typer.Option(
+            metavar="DIR", help="A checkout of hpctrain to install. Default: this installation."
+        ),
     ] = None,
     program: Program = None,
     dry_run: DryRun = False,
 ) -> None:
-    """Build an image from a checkout of hpctrain, as an ordinary user."""
+    """Build an image with hpctrain, torch, Horovod and MPI, as an ordinary user."""
     import os
 
     from hpctrain.errors import UsageError
     from hpctrain.launch.container import build_words, cache_settings, find_program
-    from hpctrain.launch.recipe import ARGUMENTS_CUDA, DEFINITIONS, checkout
+    from hpctrain.launch.recipe import ARGUMENTS_CUDA, DEFINITIONS, find_image_source
+    from hpctrain.launch.requirements import requirement_arguments
 
     if out.exists():
         raise UsageError(f"{out} exists: remove it, or give another name.")
     wrong = [argument for argument in build_arg or [] if "=" not in argument]
     if wrong:
         raise UsageError(f"--build-arg {wrong[0]}: write NAME=VALUE (NAME= for an empty value).")
-    folder = checkout(source)
-    used = find_program(program)
+    if not os.access(out.absolute().parent, os.W_OK):
+        raise UsageError(f"{out}: its folder is missing or read-only. Give another place.")
+    files = find_image_source(source)
+    # The build runs in another folder, so relative paths of the host are made absolute.
+    binds = [os.path.join(os.getcwd(), os.path.expanduser(text)) for text in bind or []]
+    packages = requirement_arguments(requirements, binds) if requirements else []
+    used = find_program(program, required=not dry_run)
     words = build_words(
         DEFINITIONS[mpi.value],
         str(out.absolute()),
         program=used,
-        arguments=build_arg or [],
+        arguments=[*files.arguments, *packages, *(build_arg or [])],
         argument_file=ARGUMENTS_CUDA if cuda else None,
-        binds=bind or [],
+        binds=binds,
         flags=[] if os.geteuid() == 0 else ["--fakeroot"],
     )
-    _start(words, cache_settings(used), dry_run, folder)
+    _start(words, cache_settings(used), dry_run, files.folder)
 
 
 @app.command()

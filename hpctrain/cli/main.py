@@ -27,6 +27,7 @@ from hpctrain.cli.container import app as container
 from hpctrain.cli.diversity import diversity
 from hpctrain.cli.doctor import doctor, topology
 from hpctrain.cli.evaluate import evaluate
+from hpctrain.cli.horovod import horovod
 from hpctrain.cli.output import say
 from hpctrain.cli.plan import plan
 from hpctrain.cli.publish import publish
@@ -231,6 +232,7 @@ app.command()(sweep)
 app.command()(plan)
 app.command()(doctor)
 app.command()(topology)
+app.command()(horovod)
 app.add_typer(container, name="container")
 app.add_typer(site, name="site")
 

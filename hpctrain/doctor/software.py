@@ -11,7 +11,7 @@ from hpctrain.doctor.finding import Finding, name_ranks, some
 
 _MUST_AGREE = ("hpctrain", "git", "python", "torch", "numpy", "mpi4py", "horovod")
 _ALONE = "start it with the ranks that a run would have: mpirun -n 4 hpctrain doctor"
-_BUILD_HOROVOD = "run `make horovod`; without it MPI or NCCL sums the gradients"
+_BUILD_HOROVOD = "run `hpctrain horovod`; without it MPI or NCCL sums the gradients"
 
 
 def mpi_family(library: str) -> str | None:
@@ -128,7 +128,7 @@ def horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
     its = mpi_family(str(found["mpi_library"]))
     if its and mpi_family(ours or "") not in (its, None):
         text = f"built for {found['mpi_library']}, but mpi4py loads {library_title(ours or '')}"
-        fix = "build Horovod with the mpicxx of that MPI: make horovod"
+        fix = "build Horovod with the mpicxx of that MPI: hpctrain horovod"
         yield Finding("horovod", "fault", text, fix, dict(found))
     else:
         yield Finding("horovod", "ok", text, values=dict(found))

@@ -61,7 +61,7 @@ def build_words(
     binds: Sequence[str] = (),
     flags: Sequence[str] = (),
 ) -> list[str]:
-    """Words that build an image; to be started in the folder of the checkout. Local, pure.
+    """Words that build an image; to be started in `ImageSource.folder`. Local, pure.
 
     Args:
         definition: Path of the definition file.
@@ -91,21 +91,25 @@ def gpu_flag(devices: Path = Path("/dev")) -> str | None:
     return None
 
 
-def find_program(wanted: str | None = None) -> str:
-    """The container program to use: `wanted`, else the first of `PROGRAMS` on PATH. Local.
+def find_program(wanted: str | None = None, *, required: bool = True) -> str:
+    """Return the container program to use: `wanted`, else the first of `PROGRAMS` on PATH. Local.
+
+    Args:
+        wanted: The name or path that the user gave.
+        required: False where the command is only printed, so that the program may be missing.
 
     Raises:
-        BackendError: there is none.
+        BackendError: there is none, and one is required.
     """
     names = (wanted,) if wanted else PROGRAMS
     found = next((name for name in names if shutil.which(name)), None)
-    if found is None:
+    if found is None and required:
         raise BackendError(
             f"{' and '.join(names)} not found on PATH: load the site's module (module load "
             "apptainer, or singularity), or name the program with --program PATH. At some sites "
             "only compute nodes have it."
         )
-    return found
+    return found or names[0]
 
 
 def can_share(program: str) -> bool:

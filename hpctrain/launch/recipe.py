@@ -1,7 +1,8 @@
-"""Where the definition files are, and the checkout that goes into an image."""
+"""Finds the definition files of the container images, and the package that goes into an image."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import UsageError
@@ -13,22 +14,42 @@ DEFINITIONS: dict[Family, str] = {
 }
 ARGUMENTS_CUDA = "containers/cuda.args"
 
+_PACKAGE = Path(__file__).absolute().parents[1]
+_IN_THE_WHEEL = _PACKAGE / "launch" / "image_source"
+"""A wheel holds copies of the checkout's files here; `tools/fresh_build.py` lists them."""
 
-def checkout(wanted: Path | None = None) -> Path:
-    """The checkout to build from: `wanted`, else this hpctrain's own, else the working folder.
 
-    An image holds what its definition copies from a checkout (the package, its pinned packages,
-    the recipe of Horovod), and an installed package has none of these. Local.
+@dataclass(frozen=True)
+class ImageSource:
+    """The files that an image is built from."""
+
+    folder: Path
+    """The build runs here; `DEFINITIONS` and `ARGUMENTS_CUDA` are relative to this folder."""
+    arguments: tuple[str, ...] = ()
+    """Build arguments that name the package, where it does not lie in that folder."""
+
+
+def find_image_source(checkout: Path | None = None) -> ImageSource:
+    """Return the files of `checkout`, or by default those of the hpctrain that is running. Local.
 
     Raises:
-        UsageError: the folder is no checkout, or there is none.
+        UsageError: the folder is not a checkout, or the installation is incomplete.
     """
-    places = [wanted] if wanted else [Path(__file__).parents[2], Path.cwd()]
-    for place in places:
-        if all((place / name).is_file() for name in (*DEFINITIONS.values(), "pyproject.toml")):
-            return place.absolute()
+    if checkout is None and _has_definitions(_IN_THE_WHEEL):
+        return ImageSource(_IN_THE_WHEEL, (f"package={_PACKAGE}",))
+    folder = checkout or _PACKAGE.parent
+    if _has_definitions(folder):
+        return ImageSource(folder.absolute())
+    if checkout:
+        raise UsageError(
+            f"--source {checkout}: no checkout of hpctrain, which has containers/hpctrain.def and "
+            "pyproject.toml. Without --source the image gets the hpctrain that is installed."
+        )
     raise UsageError(
-        f"no checkout of hpctrain in {' or '.join(map(str, places))} (containers/hpctrain.def and "
-        "pyproject.toml are looked for): clone its repository and build there, or name it with "
-        "--source DIR."
+        f"the installation in {_PACKAGE} lacks its definition files. Install hpctrain again with "
+        "pip, or name a checkout with --source DIR."
     )
+
+
+def _has_definitions(folder: Path) -> bool:
+    return all((folder / name).is_file() for name in (*DEFINITIONS.values(), "pyproject.toml"))

@@ -214,6 +214,7 @@ class Slurm:
             )
         common = "Nodes=ALL MaxTime=INFINITE State=UP OverSubscribe=NO"
         lines.append(f"PartitionName=all {common} Default=YES PriorityTier=1 GraceTime=20")
+        lines.append(f"PartitionName=abrupt {common} PriorityTier=1")  # no grace time: the default
         lines.append(f"PartitionName=urgent {common} PriorityTier=9 PreemptMode=OFF")
         return "\n".join(lines) + "\n"
 

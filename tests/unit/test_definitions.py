@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 from dataclasses import dataclass, field
 from difflib import ndiff
@@ -80,7 +81,8 @@ def test_sections(file):
     }
     assert build.header["stage"] == "build"
     assert final.header["stage"] == "final"
-    copied = [line.split() for line in build.sections["files"].splitlines() if line.strip()]
+    files = stages(rendered(file.read_text(), {}))[0].sections["files"]
+    copied = [shlex.split(line) for line in files.splitlines() if line.strip()]
     assert all((ROOT / source).exists() for source, _ in copied)
     # Lines of a section are indented: a line that is not would start a section or a stage.
     for stage in (build, final):
@@ -137,7 +139,8 @@ def test_versions_are_pinned(file):
     assert any(build.arguments["torch"].split("+")[0] == line for line in lock)
     for base in (build.arguments["build_from"], final.arguments["from"]):
         assert re.search(r":\S*\d{8}", base), f"{base} moves"
-    packages = re.findall(r"pip install (.*)", build.sections["post"])
+    *packages, users = re.findall(r"pip install (.*)", build.sections["post"])
+    assert users == '"{{ torch }}" . -r requirements.txt'  # changes only what the user asks for
     assert all("-c tools/lock/dev.txt" in words or "--no-deps" in words for words in packages)
 
 

@@ -165,7 +165,7 @@ def test_horovod() -> None:
     features["mpi_library"] = "/other/libmpi.so.40"
     assert look([facts(0, probe=Probe(horovod=features))]) == []
     missing = only(look([facts(0, versions={**VERSIONS, "horovod": None})]), "horovod")
-    assert (missing.level, "make horovod" in missing.fix) == ("note", True)
+    assert (missing.level, "hpctrain horovod" in missing.fix) == ("note", True)
     crashed = read(("torch", "horovod"), '{"stage":"torch","found":{},"problem":null}\n', -11, "")
     assert "signal 11" in only(look([facts(0, probe=crashed)][:1]), "horovod").text
 

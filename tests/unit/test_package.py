@@ -36,7 +36,7 @@ def test_a_wheel_holds_nothing_of_an_earlier_build(tmp_path):
     (wheel,) = (tmp_path / "dist").iterdir()
     assert wheel.name == "hpctrain-1.2.3-py3-none-any.whl"
     files = [name for name in zipfile.ZipFile(wheel).namelist() if name.endswith(".py")]
-    assert files == ["hpctrain/__init__.py"]
+    assert files == ["hpctrain/__init__.py", "hpctrain/launch/image_source/tools/fresh_build.py"]
 
 
 def test_the_citation_is_of_this_version():

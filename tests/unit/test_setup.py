@@ -14,14 +14,13 @@ import time
 from itertools import chain
 from pathlib import Path
 
-import build_horovod
-import cuda_site
-import mpi_site
 import pytest
 import setup
-import steps
-from steps import SetupError
 
+from hpctrain.cli.horovod import horovod
+from hpctrain.launch.install import commands as steps
+from hpctrain.launch.install import cuda_site, horovod_build, mpi_site
+from hpctrain.launch.install.commands import SetupError
 from tests import needs
 
 if sys.version_info >= (3, 11):
@@ -148,7 +147,7 @@ def source_tree(folder: Path, standard: str) -> Path:
 @pytest.mark.parametrize("own_mpi", [True, False])
 def test_patch(tmp_path, own_mpi, gpus):
     source = source_tree(tmp_path, "14")
-    build_horovod.patch(source, own_mpi, gpus)
+    horovod_build.patch(source, own_mpi, gpus)
     for name in ("CMakeLists.txt", "horovod/torch/CMakeLists.txt"):
         assert "set(CMAKE_CXX_STANDARD 17)" in (source / name).read_text()
     text = (source / "CMakeLists.txt").read_text()
@@ -162,7 +161,7 @@ def test_patch(tmp_path, own_mpi, gpus):
 
 def test_patch_that_does_not_fit_is_refused(tmp_path):
     with pytest.raises(SetupError, match="0 times instead of once"):
-        build_horovod.patch(source_tree(tmp_path, "20"), own_mpi=True, gpus=False)
+        horovod_build.patch(source_tree(tmp_path, "20"), own_mpi=True, gpus=False)
 
 
 def test_unknown_source_archive_is_refused(tmp_path):
@@ -170,13 +169,13 @@ def test_unknown_source_archive_is_refused(tmp_path):
     with tarfile.open(archive, "w:gz") as tar:
         tar.add(source_tree(tmp_path / "horovod-0.28.1", "14"), "horovod-0.28.1")
     with pytest.raises(SetupError, match="sha256"):
-        build_horovod.unpack(archive, tmp_path / "out")
+        horovod_build.unpack(archive, tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
 
 def test_wheel_key_covers_what_the_library_depends_on(tmp_path):
     def key(memory="", mpi="Open MPI v5.0.11", own=True, at="/opt/a/mpicxx", env=None, torch="2"):
-        return build_horovod.wheel_key(torch, memory, mpi, own, Path(at), env or {})
+        return horovod_build.wheel_key(torch, memory, mpi, own, Path(at), env or {})
 
     keys = [
         key(),
@@ -275,7 +274,7 @@ HOLD_LOCK = """
 import sys, time
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
-import steps
+from hpctrain.launch.install import commands as steps
 with steps.locked(Path(sys.argv[2]), "set-up"):
     print("held", flush=True)
     time.sleep(60)
@@ -284,7 +283,7 @@ with steps.locked(Path(sys.argv[2]), "set-up"):
 
 def test_lock_excludes_a_second_run_and_ends_with_the_process(tmp_path, capsys):
     path = tmp_path / "lock"
-    command = [sys.executable, "-c", HOLD_LOCK, ROOT / "tools", path]
+    command = [sys.executable, "-c", HOLD_LOCK, ROOT, path]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as holder:
         assert holder.stdout.readline() == "held\n"
         second = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -318,7 +317,27 @@ def test_environment_of_commands_leaks_nothing(monkeypatch, tmp_path):
 def copy_of_tools(tmp_path: Path) -> Path:
     shutil.copytree(ROOT / "tools", tmp_path / "tools")
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    (tmp_path / "hpctrain").symlink_to(ROOT / "hpctrain")
     return tmp_path / "tools"
+
+
+def test_setup_needs_only_the_standard_library():
+    code = "import setup, hpctrain.launch.install.horovod_build"
+    subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT / "tools", check=True)
+
+
+def test_horovod_without_pip_is_refused_with_the_remedy(monkeypatch):
+    monkeypatch.setattr(horovod_build.importlib.util, "find_spec", lambda name: None)
+    monkeypatch.setattr(steps, "end_on_sigterm", lambda: None)
+    with pytest.raises(SetupError, match="has no pip(.|\n)*-m ensurepip") as caught:
+        horovod()
+    assert caught.value.exit_code == 69
+
+
+def test_horovod_in_a_read_only_environment_is_refused_before_it_compiles(monkeypatch):
+    monkeypatch.setattr(horovod_build.os, "access", lambda path, mode: False)
+    with pytest.raises(SetupError, match="cannot write to(.|\n)*--system-site-packages"):
+        horovod_build.install_horovod()
 
 
 def test_setup_without_a_compiler_changes_nothing(tmp_path):

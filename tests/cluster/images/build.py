@@ -2,9 +2,11 @@
 
     python -m tests.cluster.images.build openmpi        prints the path of the image
 
-The base is made here (base.py) and the build runs as an ordinary user (account.py). Everything is
-kept in that user's ~/.cache/hpctrain/images (XDG_CACHE_HOME is respected): the base, Horovod's
-wheels, the newest images with a log and a JSON of what went into each.
+`hpctrain container build --requirements FILE --dry-run` runs from an installed wheel. An ordinary
+user (account.py), who may not be able to read this Python, runs the command that it prints. The
+base is made here (base.py). Everything is kept in that user's ~/.cache/hpctrain/images
+(XDG_CACHE_HOME is respected): the base, Horovod's wheels, and the newest images with a log and a
+JSON of their inputs.
 """
 
 from __future__ import annotations
@@ -18,18 +20,19 @@ import shutil
 import ssl
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpctrain.launch.container import build_words
 from tests.cluster.images.account import as_builder, builder
 from tests.cluster.images.base import RELEASE, make_base
 from tests.cluster.images.install import InstallError, install, run
 
 ROOT = Path(__file__).resolve().parents[3]
-DEFINITIONS = {"openmpi": "hpctrain.def", "mpich": "hpctrain-mpich.def"}
+USERS_PACKAGE = "tabulate==0.9.0"
+"""A package that hpctrain does not need, for `--requirements`."""
 KEPT = 2
 """Images kept of each family, the newest."""
 
@@ -57,17 +60,18 @@ def image(mpi: str) -> Image:
         if not base.exists():
             make_base(base)
         source = cache / "source"
-        copied = _copy_source(DEFINITIONS[mpi], source)
+        install_wheel(source)
+        (source / "requirements.txt").write_text(f"{USERS_PACKAGE}\n")
+        copied = [source / "requirements.txt", *sorted((source / "hpctrain").rglob("*"))]
         wheels = cache / "wheels"
         wheels.mkdir(exist_ok=True)
         _give(wheels)
-        definition = f"containers/{DEFINITIONS[mpi]}"
         arguments, binds = _arguments(base, wheels)
         inputs = {
             "apptainer": version,
             "arguments": arguments,
             "base": _digest(base),
-            "files": {name: _digest(source / name) for name in copied},
+            "files": {str(f.relative_to(source)): _digest(f) for f in copied if f.is_file()},
             "wheels": _listing(binds),
         }
         key = hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:16]
@@ -78,9 +82,10 @@ def image(mpi: str) -> Image:
                 os.utime(path)
                 build_s = json.loads(record.read_text())["build_s"]
                 return Image(path, path.stat().st_size / 1e6, build_s, True)
-            words = build_words(
-                definition, str(path.with_suffix(".part")), arguments=arguments, binds=binds
-            )
+            words = [sys.executable, "-m", "hpctrain", "container", "build", f"--mpi={mpi}"]
+            words += [str(path.with_suffix(".part")), "--requirements=requirements.txt"]
+            words += [f"--build-arg={argument}" for argument in arguments]
+            words += [f"--bind={bind}" for bind in binds]
             build_s = _build(words, source, path)
         finally:
             shutil.rmtree(source)
@@ -125,31 +130,17 @@ def _pip(key: str) -> str:
     return done.stdout.strip()
 
 
-def _copy_source(definition: str, target: Path) -> list[str]:
-    """A copy of what the definition takes from the checkout, itself included; relative names."""
+def install_wheel(target: Path) -> None:
+    """Build a wheel of the checkout, and install it without its requirements into `target`."""
     shutil.rmtree(target, ignore_errors=True)
-    names = [f"containers/{definition}", *copied_into_image(ROOT / "containers" / definition)]
-    for name in names:
-        if (ROOT / name).is_dir():
-            ignored = shutil.ignore_patterns("__pycache__", "*.pyc")
-            shutil.copytree(ROOT / name, target / name, ignore=ignored)
-        else:
-            (target / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, target / name)
-    return sorted(str(p.relative_to(target)) for p in target.rglob("*") if p.is_file())
-
-
-def copied_into_image(definition: Path) -> list[str]:
-    """Sources of the first %files section, relative to the checkout."""
-    lines = iter(definition.read_text().splitlines())
-    names = []
-    for line in lines:
-        if line == "%files":
-            for entry in lines:
-                if not entry.startswith(" "):
-                    return names
-                names.append(entry.split()[0])
-    return names
+    with tempfile.TemporaryDirectory() as copy:  # a build leaves files beside the sources
+        ignored = shutil.ignore_patterns("__pycache__")
+        for name in ("hpctrain", "configs", "containers", "jobs", "tools"):
+            shutil.copytree(ROOT / name, Path(copy, name), symlinks=True, ignore=ignored)
+        for name in ("pyproject.toml", "README.md"):
+            shutil.copy(ROOT / name, copy)
+        options = ["-q", "--no-deps", "--no-build-isolation", "--no-compile"]
+        run([sys.executable, "-m", "pip", "install", *options, "--target", target, copy])
 
 
 def _build(words: list[str], source: Path, path: Path) -> float:
@@ -164,11 +155,15 @@ def _build(words: list[str], source: Path, path: Path) -> float:
     scratch.mkdir(exist_ok=True)
     _give(scratch)
     settings = [f"APPTAINER_TMPDIR={scratch}", f"APPTAINER_CACHEDIR={scratch / 'cache'}"]
+    dry_run = ["env", "-u", "PYTHONPATH", *settings, *words, "--dry-run"]
+    printed = subprocess.run(dry_run, cwd=source, capture_output=True, text=True, check=False)
+    if printed.returncode or str(source / "hpctrain") not in printed.stderr:
+        raise InstallError(f"the installed hpctrain printed no build command: {printed.stderr}")
     start = time.monotonic()
     try:
         with log.open("w") as sink:
-            command = as_builder(["env", *settings, *words])
-            sink.write(f"$ {' '.join(words)}\n")
+            command = as_builder(["env", *settings, "sh", "-c", printed.stderr])
+            sink.write(f"$ {printed.stderr}")
             sink.flush()
             code = subprocess.call(
                 command, cwd=source, stdin=subprocess.DEVNULL, stdout=sink, stderr=sink

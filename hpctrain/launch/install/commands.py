@@ -1,7 +1,4 @@
-"""What the set-up scripts share: commands with a log, one lock, failures that name a remedy.
-
-Standard library only, and nothing newer than Python 3.10.
-"""
+"""Runs installation commands with a log and a lock, and turns their failures into advice."""
 
 from __future__ import annotations
 
@@ -19,11 +16,13 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-TOOLS = Path(__file__).resolve().parent
-ROOT = TOOLS.parent
+from hpctrain.errors import BackendError
+
+PROBE_TIMEOUT_S = 300.0
+"""Time that a small probe may take to compile or to start, also on a slow file system."""
 
 
-class SetupError(Exception):
+class SetupError(BackendError):
     """Set-up cannot go on: what is wrong, and what to do about it.
 
     `line` says it in one line, where the text shows the output of a command.
@@ -204,17 +203,31 @@ class Commands:
             raise
 
 
-def ask(command: Sequence[str | Path], env: Mapping[str, str]) -> str | None:
-    """What a command prints, stripped; None when it fails."""
-    done = subprocess.run(
-        [str(part) for part in command],
-        env=dict(env),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    return done.stdout.strip() if done.returncode == 0 else None
+def run_probe(
+    command: Sequence[str | Path], env: Mapping[str, str], folder: str | None = None
+) -> subprocess.CompletedProcess[str]:
+    """Run a short command, and return its exit code and output.
+
+    Raises:
+        SetupError: it did not end within `PROBE_TIMEOUT_S`.
+    """
+    words = [str(part) for part in command]
+    try:
+        return subprocess.run(
+            words,
+            cwd=folder,
+            env=dict(env),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=PROBE_TIMEOUT_S,
+        )
+    except subprocess.TimeoutExpired:
+        raise SetupError(
+            f"`{' '.join(words)}` did not end within {PROBE_TIMEOUT_S:.0f} s. Run it by hand to "
+            "see what it waits for."
+        ) from None
 
 
 @contextlib.contextmanager
@@ -256,20 +269,14 @@ def check_compiler(env: Mapping[str, str]) -> None:
     advice = (
         "Horovod is compiled from source and needs one: install g++ (package g++ or gcc-c++), or\n"
         "load the site's compiler module (for example: module load gcc), or name one:\n"
-        "make setup CXX=/path/to/g++"
+        "export CXX=/path/to/g++"
     )
     if found is None:
         raise SetupError(f"no C++ compiler found (tried: {', '.join(names)}).\n{advice}")
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
         source = Path(folder, "probe.cpp")
         source.write_text("#include <optional>\nint main() { return *std::optional<int>(0); }\n")
-        built = subprocess.run(
-            [found, "-std=c++17", str(source), "-o", str(source.with_suffix(""))],
-            env=dict(env),
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        built = run_probe([found, "-std=c++17", source, "-o", source.with_suffix("")], env)
     if built.returncode != 0:
         raise SetupError(f"{found} does not compile C++17:\n{built.stderr.strip()}\n{advice}")
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from steps import SetupError, ask
+from hpctrain.launch.install.commands import SetupError, run_probe
 
 LAUNCHERS = ("mpirun", "mpiexec")
 COMPILERS = ("mpicxx", "mpic++", "mpiCC")
@@ -91,9 +90,7 @@ def version_of_compiler(mpicxx: Path | str, env: Mapping[str, str]) -> str:
         program = source.with_suffix("")
         source.write_text(PROBE)
         for command in ([str(mpicxx), str(source), "-o", str(program)], [str(program)]):
-            done = subprocess.run(
-                command, env=dict(env), capture_output=True, text=True, check=False
-            )
+            done = run_probe(command, env)
             if done.returncode != 0:
                 raise SetupError(
                     f"{mpicxx} is on PATH but does not work: `{' '.join(command)}` ended with "
@@ -109,4 +106,5 @@ def version_of_mpi4py(python: Path | str, env: Mapping[str, str]) -> str:
         "import mpi4py; mpi4py.rc.initialize = False\n"
         "from mpi4py import MPI; print(MPI.Get_library_version())"
     )
-    return library_version(ask([python, "-c", code], env) or "")
+    done = run_probe([python, "-c", code], env)
+    return "" if done.returncode else library_version(done.stdout)

@@ -1,10 +1,7 @@
-"""Build Horovod for the Python that runs this file, keep the wheel, install and verify it.
-
-    make horovod          for the environment that is active, else for .venv
-    python tools/build_horovod.py [--brief]     brief: say in one line why it failed
+"""Builds Horovod for this Python, keeps the wheel, installs it and verifies it. Local.
 
 Horovod's last release asks for C++14, which torch >= 2.1 refuses: two lines of its source say so
-and are changed here. Whether it is built for GPUs or for host memory, cuda_site.py decides. The
+and are changed here. `cuda_site` decides whether it is built for GPUs or for host memory. The
 wheel is kept in the cache folder under a name made of all it depends on.
 """
 
@@ -24,25 +21,21 @@ import tarfile
 from collections.abc import Mapping
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-import cuda_site
-import mpi_site
-from steps import (
-    TOOLS,
+from hpctrain.launch.install import cuda_site, mpi_site
+from hpctrain.launch.install.commands import (
     Clock,
     Commands,
     SetupError,
     check_compiler,
     clean_environment,
     digest,
-    end_on_sigterm,
     locked,
     say,
 )
 
 VERSION = "0.28.1"
 ARCHIVE_SHA256 = "92a43f5a94c43907a56805bad15f19700c62ffc83b7ca483f9e104e229f67ef0"
+BUILD_REQUIREMENTS = Path(__file__).with_name("horovod-build.txt")
 RECIPE = 1
 """Raised when the same sources are built in another way, so that no older wheel is taken."""
 
@@ -184,8 +177,8 @@ def build(
     if not Path(sysconfig.get_path("include"), "Python.h").exists():
         raise SetupError(
             f"the headers of {sys.executable} (Python.h) are missing: install its development\n"
-            "package (python3-dev, python3-devel), or name a Python that has them:\n"
-            "make setup PYTHON=/path/to/python3"
+            "package (python3-dev, python3-devel), or make the environment from a Python that\n"
+            "has them (in a checkout: make setup PYTHON=/path/to/python3)."
         )
     if re.search(r"[^\w./@=,-]", str(kept)):
         raise SetupError(
@@ -201,9 +194,9 @@ def build(
     pip = [sys.executable, "-m", "pip"]
     try:
         builders = work / "tools"
-        wanted = TOOLS / "lock" / "horovod-build.txt"
         commands.run(
-            "installing cmake", [*pip, "install", "-q", "--target", builders, "-r", wanted]
+            "installing cmake",
+            [*pip, "install", "-q", "--target", builders, "-r", BUILD_REQUIREMENTS],
         )
         env_build: dict[str, str] = {
             **CHOICES,
@@ -270,8 +263,34 @@ def torch_versions() -> tuple[str, str | None]:
     return version, runpy.run_path(str(Path(found.origin).with_name("version.py")))["cuda"]
 
 
-def main() -> None:
-    """Build if no wheel fits, install, verify; once more from scratch if a kept wheel is bad."""
+def require_pip() -> None:
+    """Check that pip is there and may write into this environment, before anything is compiled.
+
+    Raises:
+        SetupError: pip is missing, as in an environment made by uv, or the packages are read-only.
+    """
+    if importlib.util.find_spec("pip") is None:
+        raise SetupError(
+            f"{sys.executable} has no pip, which downloads and builds Horovod. Add it:\n"
+            f"  {sys.executable} -m ensurepip        (with uv: uv pip install pip)"
+        )
+    packages = sysconfig.get_path("platlib")
+    if not os.access(packages, os.W_OK):
+        raise SetupError(
+            f"you cannot write to {packages}, where Horovod would be installed. Make an\n"
+            "environment of your own on top of this one, and run the command there:\n"
+            f"  {sys.executable} -m venv --system-site-packages ~/my-env\n"
+            "  ~/my-env/bin/python -m hpctrain horovod"
+        )
+
+
+def install_horovod() -> None:
+    """Install a Horovod that fits this environment, and build it first unless a kept wheel fits.
+
+    Raises:
+        SetupError: a tool is missing, or the build or the installation failed.
+    """
+    require_pip()
     env = clean_environment(Path(sys.prefix, "bin"))
     torch, cuda = torch_versions()
     found = next((p for n in mpi_site.COMPILERS if (p := shutil.which(n, path=env["PATH"]))), None)
@@ -309,13 +328,3 @@ def main() -> None:
         raise SetupError(
             f"cannot write {error.filename}: set XDG_CACHE_HOME to a folder you may write."
         ) from None
-
-
-if __name__ == "__main__":
-    end_on_sigterm()
-    try:
-        main()
-    except SetupError as error:
-        sys.exit(error.line if sys.argv[1:] == ["--brief"] else f"horovod: {error}")
-    except KeyboardInterrupt:
-        sys.exit(130)

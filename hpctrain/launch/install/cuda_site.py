@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from steps import say, telling_line
+from hpctrain.launch.install.commands import run_probe, say, telling_line
 
 HOMES = ("HOROVOD_CUDA_HOME", "CUDA_HOME", "CUDA_PATH")
 """Variables by which modules and people name a toolkit, the most particular first."""
@@ -67,9 +66,7 @@ def find(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
         Path(folder, "probe.cu").write_text(PROBE.format(major=cuda.split(".")[0]))
         for runtime in ("shared", "static"):
             command = [nvcc, "-v", f"-cudart={runtime}", *folders, "probe.cu", "-lnccl"]
-            done = subprocess.run(
-                command, cwd=folder, env=dict(env), capture_output=True, text=True, check=False
-            )
+            done = run_probe(command, env, folder)
             if done.returncode != 0:
                 return "", telling_line(done.stderr)
             # The nvcc on PATH may be a script elsewhere; it says where its toolkit is.

@@ -1,0 +1,18 @@
+"""`hpctrain horovod`."""
+
+from __future__ import annotations
+
+
+def horovod() -> None:
+    """Build Horovod and install it into the active environment.
+
+    Horovod's last release does not compile against torch 2.1 or newer, so this command downloads
+    its source with pip, patches it, and compiles it for this Python, torch and MPI. That needs a
+    C++17 compiler and mpicxx on PATH, and takes a few minutes. The wheel is kept in
+    ~/.cache/hpctrain/wheels. Run the command again after you change torch, MPI or the CUDA toolkit.
+    """
+    from hpctrain.launch.install.commands import end_on_sigterm
+    from hpctrain.launch.install.horovod_build import install_horovod
+
+    end_on_sigterm()
+    install_horovod()
