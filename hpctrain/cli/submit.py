@@ -21,7 +21,12 @@ def submit(
         typer.Argument(metavar="CONFIG.toml", help="Default: the built-in digits run."),
     ] = None,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Print the script, write and submit nothing.")
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="Print the script, and write and submit nothing. Where SLURM answers, it checks "
+            "the script (sbatch --test-only).",
+        ),
     ] = False,
     **options: Any,
 ) -> None:

@@ -19,7 +19,7 @@ from hpctrain.errors import (
     EXIT_STOPPED,
     EXIT_USAGE,
 )
-from hpctrain.launch.container import exec_words
+from hpctrain.launch.container_lines import container_lines
 from hpctrain.launch.job import Job, path_word, quoted
 from hpctrain.launch.launcher_words import by_open_mpi, exported, setup, words
 from hpctrain.launch.site import Site
@@ -67,6 +67,8 @@ class Parts:
     """Puts the same job back into the queue."""
     chain: Sequence[str]
     """Submits a job that continues this run."""
+    find_preemptible: Sequence[str] = ()
+    """Sets `preemptible`, which is not empty where the scheduler may preempt this job."""
 
 
 def assemble(job: Job, site: Site, parts: Parts) -> str:
@@ -195,7 +197,7 @@ def _launch(job: Job, site: Site, parts: Parts) -> list[str]:
         "    fi",
         "done",
         *parts.launch,
-        *(_container(job, site) if job.container else ()),
+        *(container_lines(job, site, parts.find_preemptible) if job.container else ()),
         f"train=({words(program_words)} {'run' if job.words else 'train'})",
         *(["train+=(--ddp)  # sets RANK, MASTER_ADDR and their like"] if job.ddp else ()),
     ]
@@ -210,35 +212,6 @@ def _launch(job: Job, site: Site, parts: Parts) -> list[str]:
         lines.append('train+=("${settings[@]/#/--set=}")')
     lines += ['train+=(--out="$out" --resume=auto)', *parts.walltime]
     return lines
-
-
-def _container(job: Job, site: Site) -> list[str]:
-    here = "here"  # stands where the GPU flag belongs
-    shares = site.sharens and site.container == "apptainer"
-    every = exec_words(
-        path_word(job.container),
-        program=site.container,
-        binds=[*site.binds, *job.binds],
-        flags=site.container_flags,
-        sharens=False,
-        gpu=here,
-    )
-    cut = every.index(here)
-    lines = [f"launch+=({words(every[:cut])})"]
-    if shares:
-        trial = words([*every[:cut], "--sharens", *site.container_flags, every[-1], "true"])
-        lines += [
-            "# One user namespace for the ranks of a node, where Apptainer can.",
-            f"{trial} &>/dev/null && launch+=(--sharens)",
-        ]
-    if job.gpus_per_node:
-        lines += [
-            "[ ! -e /dev/nvidiactl ] || launch+=(--nv)",
-            "[ ! -e /dev/kfd ] || launch+=(--rocm)",
-        ]
-    if job.staged:
-        lines.append('launch+=(--bind "${TMPDIR:-/tmp}")  # the data are copied there')
-    return [*lines, f"launch+=({words(every[cut + 1 :])})"]
 
 
 def _wait(site: Site) -> list[str]:

@@ -91,6 +91,9 @@ class Site(Table, JobOptions):
     container: Literal["apptainer", "singularity"] = "apptainer"
     sharens: bool = True
     """Apptainer: one user namespace for the ranks of a node, where a job finds that it works."""
+    preemptible: bool | None = None
+    """Whether jobs may be preempted, so that a container runs from an unpacked copy of its image.
+    By default a SLURM job asks its partition, and a PBS job assumes that it is not."""
     container_setup: list[Line] = []
     """Shell lines after `setup`, with --container only: what has the host's MPI found inside."""
     binds: list[Line] = []

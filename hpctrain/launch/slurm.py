@@ -7,6 +7,9 @@ Why a script looks as it does (measured on SLURM 22.05 and 24.11):
 - With a container, too, only the batch shell gets it, and asks the ranks by a STOP file: of
   SIGUSR1 Apptainer's own processes between srun and a rank (--sharens) die, and the rank with them.
 - The same with the mpirun of MPICH's family: Intel MPI's is a shell script, which would die alone.
+- A preemption sends SIGTERM to all processes of the job's steps, and after the grace time to those
+  of the batch shell too. So the ranks always hear of it; container_lines.py and mpirun_files.py
+  keep the processes around them alive while they save. Those of MPICH survive by themselves.
 - `scontrol requeue` ends the running job at once, so it is the last thing a script does.
 - From 24.05 on SLURM starts a job that was preempted once more after its end. It may: the run is
   complete, and ends with 0. Forbidden to (Requeue=0), SLURM calls the job PREEMPTED for ever.
@@ -24,7 +27,7 @@ By its source:
 
 from __future__ import annotations
 
-from hpctrain.errors import UsageError
+from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.launch.job import Job, quoted
 from hpctrain.launch.launcher_words import MPIRUN, flags, forward_by_open_mpi
 from hpctrain.launch.mpirun_files import script_lines
@@ -130,6 +133,10 @@ def render(job: Job, site: Site) -> str:
             at_limit=(
                 "# At the time limit the run goes on, saved in time or not: only people end it.",
                 '[ "${told:+$(squeue -h -o %r -j "$job")}" != TimeLimit ] || told=',
+                "# Ranks that are preempted while they start die of SIGTERM. That is no failure.",
+                f'[ "$rc" -eq 0 ] || [ "$rc" -eq {EXIT_STOPPED} ] ||',
+                '    [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || '
+                f"rc={EXIT_STOPPED}",
             ),
             unless_asked=' && [ -z "$asked" ]' if _asks_by_file(job, site) else "",
             again=_AGAIN if job.outlives_nodes else (),
@@ -142,6 +149,9 @@ def render(job: Job, site: Site) -> str:
                 'insist sbatch --export=ALL,"$next" '
                 + ('--array="$SLURM_ARRAY_TASK_ID" ' if job.array else "")
                 + '"$script"',
+            ),
+            find_preemptible=(
+                'preemptible=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M | grep -vx OFF)',
             ),
         ),
     )

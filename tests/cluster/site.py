@@ -42,6 +42,8 @@ class Site:
         self.folder = folder
         self.slurm = slurm
         self.environment = {"PYTHONPATH": f"{ROOT}:{ROOT / 'tests' / 'faults'}"}
+        self.prefix: list[str] = []
+        """Words before `hpctrain submit`."""
 
     def config(self, steps: int, sleep_s: float = 0.0) -> str:
         """A run on the digits whose steps take at least so long; its file name."""
@@ -54,8 +56,8 @@ class Site:
         assert self.slurm
         variables = (f"--env={name}={value}" for name, value in self.environment.items())
         out = self.slurm.call(
-            "hpctrain", "submit", config, "--scheduler", scheduler, *variables, *options,
-            cwd=self.folder,
+            *self.prefix, "hpctrain", "submit", config, "--scheduler", scheduler, *variables,
+            *options, cwd=self.folder,
         )  # fmt: skip
         found = re.search(r"^job +(\S+)", out, re.MULTILINE)
         assert found, out

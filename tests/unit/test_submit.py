@@ -215,6 +215,25 @@ def test_a_dry_run_prints_the_script_and_writes_nothing(submit, fakes):
     assert files() == []
 
 
+@pytest.mark.parametrize(
+    "behaviour",
+    [
+        "echo 'sbatch: fatal: Could not establish a configuration source' >&2; exit 1",
+        "echo 'allocation failure: Unable to contact slurm controller (connect failure)'; exit 1",
+        "exec sleep 60",
+    ],
+)
+def test_a_dry_run_succeeds_with_a_warning_where_slurm_does_not_answer(
+    submit, fakes, monkeypatch, behaviour
+):
+    monkeypatch.setattr("hpctrain.runs.schedulers.slurm._TEST_LIMIT_S", 1.0)
+    fakes.add("sbatch", f"#!/bin/bash\n{behaviour}\n")
+    code, out, err = submit(CONFIG, *SLURM, "--dry-run")
+    assert code == 0
+    assert out.startswith("#!/bin/bash\n")
+    assert "warning: SLURM did not answer, so it has not checked this script" in err
+
+
 def test_what_sbatch_says_is_passed_on(submit, fakes):
     (fakes.folder / "sbatch-code").write_text("1")
     (fakes.folder / "sbatch-says").write_text("sbatch: error: invalid partition\n")

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -520,7 +521,8 @@ def test_a_site_that_chose_a_place_for_the_files_of_mpirun_keeps_it(by, fakes, t
     chosen = {"OMPI_MCA_orte_local_tmpdir_base": "/local"} if by == "variable" else {}
     script = render(JOB, Site(scheduler="slurm", launcher_flags=flags))
     assert fakes.run(script, tmp_path, HOME=tmp_path, **chosen)[0] == 0
-    assert not [name for name in fakes.environment() if name.startswith("PRTE_MCA")]
+    ours = {name: text for name, text in fakes.environment().items() if name.startswith("PRTE_MCA")}
+    assert ours == {"PRTE_MCA_prte_launch_agent": "env --block-signal=TERM prted"}
 
 
 def test_variables_that_somebody_chose_stay(fakes, tmp_path):
@@ -589,6 +591,75 @@ def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
     fakes.plan(0)
     assert fakes.run(script, tmp_path)[0] == 0
     assert "--sharens" not in fakes.words("launcher")
+
+
+APPTAINER = r"""#!/bin/bash
+echo "$*" >>"$FAKE/apptainer-calls"
+if [ "$2" = build ]; then
+    [ ! -e "$FAKE/disk-full" ] && mkdir "${@: -2:1}"
+    exit
+fi
+while [ $# -gt 0 ] && [ "$1" != hpctrain ]; do image=$1; shift; done
+[ $# -eq 0 ] || { realpath "$image" >"$FAKE/image"; exec "$@"; }
+"""
+SRUN = r"""#!/bin/bash
+while [[ $1 == -* ]]; do shift; done
+exec "$@"
+"""
+
+
+@pytest.mark.parametrize(
+    ("mode", "setting", "room", "unpacked"),
+    [
+        ("REQUEUE", None, True, True),
+        ("OFF", None, True, False),
+        ("REQUEUE", False, True, False),
+        ("OFF", True, True, True),
+        ("REQUEUE", None, False, False),
+    ],
+)
+def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
+    mode, setting, room, unpacked, fakes, tmp_path
+):
+    fakes.plan(0)
+    fakes.add("apptainer", APPTAINER)
+    fakes.add("srun", SRUN)
+    fakes.add("sinfo", f"#!/bin/bash\necho {mode}")
+    (tmp_path / "my image.sif").touch()
+    if not room:
+        (fakes.folder / "disk-full").touch()
+    left_by_a_killed_job = fakes.folder / "hpctrain-image.old"
+    left_by_a_killed_job.mkdir()
+    os.utime(left_by_a_killed_job, (0, 0))
+    site = SLURM.model_copy(update={"preemptible": setting})
+    code, log = fakes.run(render(replace(JOB, container="my image.sif"), site), tmp_path)
+    assert (code, fakes.starts) == (0, 1), log
+    used = Path((fakes.folder / "image").read_text().strip())
+    assert used.name == ("image" if unpacked else "my image.sif")
+    assert ("a preemption will not save first" in log) == (not room)
+    tried = unpacked or not room
+    assert ("--sharens" in (fakes.folder / "apptainer-calls").read_text()) == (not tried)
+    assert list(fakes.folder.glob("hpctrain-image.*")) == ([] if tried else [left_by_a_killed_job])
+
+
+@pytest.mark.parametrize("old_env", [False, True])
+def test_mpirun_runs_with_sigterm_blocked(old_env, fakes, tmp_path):
+    fakes.add("mpirun", f"#!{sys.executable}\nimport signal\nprint(signal.pthread_sigmask(0, []))")
+    if old_env:
+        fakes.add("env", '#!/bin/bash\n[[ $1 != --block* ]] && exec /usr/bin/env "$@"')
+    _, log = fakes.run(render(JOB, Site(scheduler="slurm")), tmp_path)
+    assert "{<Signals.SIGTERM: 15>}" in log
+
+
+@pytest.mark.parametrize(("time", "requeued"), [("2026-01-02T03:04:05", True), ("N/A", False)])
+def test_a_job_that_is_preempted_before_its_first_checkpoint_is_requeued(
+    time, requeued, fakes, tmp_path
+):
+    fakes.plan("fresh:143")
+    fakes.add("scontrol")
+    fakes.add("squeue", f"#!/bin/bash\n[[ $* != *PreemptTime* ]] || echo {time}")
+    fakes.run(render(replace(JOB, after_stop="requeue"), SLURM), tmp_path)
+    assert fakes.words("scontrol") == (["requeue", "7"] if requeued else [])
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,9 @@ class Scheduler(Protocol):
     """What a job may do after a stop, the usual first."""
 
     def verdict(self, script: str) -> str | None:
-        """What it thinks of a script without taking it; None if nobody can be asked. Local.
+        """Return the scheduler's opinion of a script, without submitting it. Local.
+
+        The result is a warning if the scheduler does not answer, and None if it cannot be asked.
 
         Raises:
             BackendError: it refuses; with its words.

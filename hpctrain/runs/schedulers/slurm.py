@@ -17,6 +17,14 @@ _NEVER = "waits for ever"
 _PARTITION = "%P|%l|%D|%c|%m|%G"
 _GPUS = r"\bgpu:(?:([A-Za-z0-9][\w.-]*):)?(\d+)"
 _MOST_ROWS = 40
+_TEST_LIMIT_S = 30.0
+_NOT_TESTED = "warning: SLURM did not answer, so it has not checked this script"
+_NO_CONTROLLER = re.compile(
+    "contact slurm controller|configuration (source|file)|slurm\\.conf|timed out|zero bytes|munge"
+    "|connection (refused|failure)|temporarily unable|standby mode|authentication",
+    re.IGNORECASE,
+)
+"""Errors of sbatch that concern the connection to the controller, and not the job."""
 
 
 class Slurm:
@@ -28,8 +36,13 @@ class Slurm:
     def verdict(self, script: str) -> str | None:
         if not shutil.which("sbatch"):
             return None
-        code, said, errors = call("sbatch", "--test-only", text=script)
+        try:
+            code, said, errors = call("sbatch", "--test-only", text=script, limit_s=_TEST_LIMIT_S)
+        except BackendError:
+            return f"{_NOT_TESTED}: sbatch --test-only gave no answer in {_TEST_LIMIT_S:g} s"
         said = (errors + said).strip()
+        if code and _NO_CONTROLLER.search(said):
+            return f"{_NOT_TESTED}: {said.splitlines()[-1]}"
         if code:
             raise BackendError(f"sbatch --test-only ended with {code}: {said}")
         return said

@@ -122,7 +122,9 @@ def place(apptainer: Path, libc: Path) -> None:
         (apptainer / "usr/bin/apptainer", Path("/usr/bin/apptainer")),
     ):
         loader = Path(run(["patchelf", "--print-interpreter", source]).strip()).name
-        run(["patchelf", "--set-interpreter", libraries / loader, "--set-rpath", search, source])
+        # RPATH, not RUNPATH: to unpack an image, Apptainer calls itself with an LD_LIBRARY_PATH.
+        rpath = ["--force-rpath", "--set-rpath", search]
+        run(["patchelf", "--set-interpreter", libraries / loader, *rpath, source])
         fresh = target.with_name(target.name + ".new")
         shutil.copy2(source, fresh)
         os.replace(fresh, target)

@@ -62,40 +62,57 @@ launch+=(--map-by "ppr:$ranks_per_node:node" --bind-to none)
 for name in PATH LD_LIBRARY_PATH PYTHONPATH OMP_NUM_THREADS PYTHONUNBUFFERED PBS_JOBID "${!HPCTRAIN_@}"; do
     [ -z "${!name+set}" ] || launch+=(-x "$name")
 done
+# A preemption sends SIGTERM to every process of the job, and mpirun and its daemons would kill the
+# ranks before these have saved. So they run with SIGTERM blocked; the ranks still receive it.
+block=(env --block-signal=TERM)
+agent="${block[*]} "
+if ! "${block[@]}" true 2>/dev/null; then  # coreutils before 8.31
+    block=(perl -MPOSIX -e 'sigprocmask(SIG_BLOCK, POSIX::SigSet->new(SIGTERM)); exec @ARGV')
+    agent=
+fi
+if ! "${block[@]}" true 2>/dev/null; then
+    echo "job $job: neither env --block-signal nor perl is here: a preemption will not save first"
+    block=(env)
+fi
 # Anybody can take a name in /tmp before Open MPI does. So on every node its own files lie in a
 # folder that is made for this start and removed with it. A site that chose a place keeps it.
 session=
 daemon=
 chosen=("${launch[0]%/*/*}"/etc/{,openmpi/}*mca-params*.conf /etc/openmpi/*mca-params*.conf)
 chosen+=(~/.openmpi/mca-params.conf ~/.prte/mca-params.conf)
-if ! { env && echo "${launch[@]}" && cat "${chosen[@]}"; } 2>/dev/null |
-    grep -qE '^[^#]*(tmpdir_base|launch.agent|--tmpdir)'; then
+site_sets() {
+    { env && echo "${launch[@]}" && cat "${chosen[@]}"; } 2>/dev/null | grep -qE "^[^#]*($1)"
+}
+start=(env)
+if ! site_sets 'tmpdir_base|launch.agent|--tmpdir'; then
     mkdir -p "${TMPDIR:-/tmp}"
     session=$(mktemp -dt mpi-own.XXXXXX) || exit 73
     daemon=$(mktemp "$PWD"/runs/a9a-logistic.job/daemon.XXXXXX) || exit 73
-    cat >"$daemon" <<'END'
+    { declare -p block && cat; } >"$daemon" <<'END'
 { # Starts Open MPI's daemon on another node. In braces bash reads all of it at once.
-[[ $* != *--daemonize* ]] || exec "$@"  # it would outlive this shell, which tidies up
+[[ $* != *--daemonize* ]] || exec "${block[@]}" "$@"  # it would outlive this shell
 mkdir -p "${TMPDIR:-/tmp}"
 own=$(mktemp -dt mpi-own.XXXXXX) || exit 73
 export {OMPI_MCA_orte,PRTE_MCA_prte}_tmpdir_base="$own"  # srun hands on the first node's
-trap : HUP INT QUIT TERM USR1 USR2  # they end the daemon alone
-"${@/*\/mpi-own.??????*/$own}"
+trap : HUP INT QUIT TERM USR1 USR2  # this shell stays, to tidy up
+"${block[@]}" "${@/*\/mpi-own.??????*/$own}"
 code=$?
 rm -rf "$own"
 exit "$code"
 }
 END
-    agent="bash $daemon "
-    [[ $daemon != *[^[:alnum:]/._+@-]* ]] || agent=  # no path that mpirun can be told
-    launch=(env {OMPI_MCA_orte,PRTE_MCA_prte}_tmpdir_base="$session"
-        OMPI_MCA_orte_launch_agent="${agent}orted" PRTE_MCA_prte_launch_agent="${agent}prted"
-        "${launch[@]}")
+    [[ $daemon == *[^[:alnum:]/._+@-]* ]] || agent="bash $daemon "  # a path that mpirun can parse
+    start+=({OMPI_MCA_orte,PRTE_MCA_prte}_tmpdir_base="$session")
 fi
+site_sets launch.agent ||
+    start+=(OMPI_MCA_orte_launch_agent="${agent}orted" PRTE_MCA_prte_launch_agent="${agent}prted")
+launch=("${start[@]}" "${block[@]}" "${launch[@]}")
+image=hpctrain.sif
+preemptible=
 launch+=(apptainer exec)
 # One user namespace for the ranks of a node, where Apptainer can.
-apptainer exec --sharens hpctrain.sif true &>/dev/null && launch+=(--sharens)
-launch+=(hpctrain.sif)
+[ -z "$preemptible" ] && apptainer exec --sharens "$image" true &>/dev/null && launch+=(--sharens)
+launch+=("$image")
 train=(hpctrain train)
 train+=(runs/a9a-logistic.job/config-001.toml)
 train+=(--set=seed="$seed")

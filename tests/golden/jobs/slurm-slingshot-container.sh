@@ -68,12 +68,48 @@ launch+=(--cpus-per-task="$SLURM_CPUS_PER_TASK")
 # left half a minute later hangs, and is killed.
 launch+=(--kill-on-bad-exit=0 --wait=30)
 launch+=(--cpu-bind=cores)
+image=hpctrain-mpich.sif
+preemptible=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M | grep -vx OFF)
+# A preemption sends SIGTERM to every process of the job. Apptainer's shared namespace and its mount
+# of the image file would end, and the ranks with them. So each node unpacks the image.
+unpack='trap : TERM
+folder=$1 image=$2
+shift 2
+mkdir -p -m 700 "$folder" && [ -O "$folder" ] && [ ! -L "$folder" ] || exit 73
+exec 9>"$folder/users" && flock --shared 9
+{
+    flock 8
+    # Jobs that were killed have left their copies, which nobody holds any more.
+    find "${folder%/*}" -maxdepth 1 -name "hpctrain-image.*" -type d -uid "$UID" -mmin +10 \
+        -exec flock --nonblock {}/users rm -rf {} ";"
+    [ -e "$folder/image" ] ||
+        APPTAINER_TMPDIR=$folder SINGULARITY_TMPDIR=$folder \
+            "$1" --silent build --notest --fix-perms --sandbox "$folder/image" "$image" || {
+        echo "$HOSTNAME: cannot unpack $image in $folder: a preemption will not save first" >&2
+        rm -rf "$folder/image" && ln -s "$(realpath "$image")" "$folder/image"
+    }
+} 8>"$folder/lock"
+# In namespaces of their own, the ranks of a node may not read the memory of each other directly.
+export UCX_TLS=${UCX_TLS:-^cma} UCX_POSIX_USE_PROC_LINK=n FI_SHM_DISABLE_CMA=1
+export OMPI_MCA_btl_vader_single_copy_mechanism=none
+"$@" 9>&-
+code=$?
+trap "" TERM
+flock --unlock 9 && flock --wait 10 9 && flock --unlock 9 &&  # the last rank of the node has ended
+    rm -rf "$folder" 2>/dev/null
+exit "$code"'
+if [ -n "$preemptible" ] && [ -f "$image" ]; then
+    copy=$(mktemp -ut hpctrain-image.XXXXXXXXXX)
+    echo "job $job: it may be preempted, so each node unpacks $image in $copy"
+    launch+=(bash -c "$unpack" unpack "$copy" "$image")
+    image=$copy/image
+fi
 launch+=(apptainer exec)
 # One user namespace for the ranks of a node, where Apptainer can.
-apptainer exec --sharens hpctrain-mpich.sif true &>/dev/null && launch+=(--sharens)
+[ -z "$preemptible" ] && apptainer exec --sharens "$image" true &>/dev/null && launch+=(--sharens)
 [ ! -e /dev/nvidiactl ] || launch+=(--nv)
 [ ! -e /dev/kfd ] || launch+=(--rocm)
-launch+=(--bind /opt/cray --bind /var/spool/slurmd hpctrain-mpich.sif)
+launch+=(--bind /opt/cray --bind /var/spool/slurmd "$image")
 train=(hpctrain train)
 train+=(runs/fashion-1.job/config-001.toml)
 train+=(--out="$out" --resume=auto)
@@ -128,6 +164,9 @@ echo "job $job: attempt $attempt ended with $rc, $(date)"
 
 # At the time limit the run goes on, saved in time or not: only people end it.
 [ "${told:+$(squeue -h -o %r -j "$job")}" != TimeLimit ] || told=
+# Ranks that are preempted while they start die of SIGTERM. That is no failure.
+[ "$rc" -eq 0 ] || [ "$rc" -eq 75 ] ||
+    [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || rc=75
 if [ -n "$told" ]; then
     echo "job $job: told to end. Unless it is back in the queue (squeue -j $job),"
     echo "job $job: submit the script again to go on"

@@ -137,6 +137,9 @@ echo "job $job: attempt $attempt ended with $rc, $(date)"
 
 # At the time limit the run goes on, saved in time or not: only people end it.
 [ "${told:+$(squeue -h -o %r -j "$job")}" != TimeLimit ] || told=
+# Ranks that are preempted while they start die of SIGTERM. That is no failure.
+[ "$rc" -eq 0 ] || [ "$rc" -eq 75 ] ||
+    [[ $(squeue -h -O PreemptTime -j "$job") != *[0-9]T[0-9]* ]] || rc=75
 if [ -n "$told" ]; then
     echo "job $job: told to end. Unless it is back in the queue (squeue -j $job),"
     echo "job $job: submit the script again to go on"
