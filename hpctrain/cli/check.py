@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated
 
 import typer
 
 from hpctrain.cli.arguments import Config, Set
 from hpctrain.cli.output import say
+from hpctrain.errors import DataError
 
 
 def check(
@@ -18,14 +20,24 @@ def check(
         typer.Option(min=1, help="Also say what memory each of so many ranks needs; reads data."),
     ] = None,
 ) -> None:
-    """Validate a configuration without MPI, data or GPU."""
+    """Validate a configuration without MPI or GPU.
+
+    It also warns if the data files are missing on this machine.
+    """
     from hpctrain.config.read import load
 
     loaded = load(config, set_ or [])
+    missing = loaded.run.data.missing()
+    if missing and ranks:
+        raise DataError(missing)
     say(
-        f"{loaded.source}: good ({loaded.run.name}: {loaded.run.data.kind}, "
-        f"{loaded.run.model.kind}, {loaded.run.exchange.kind})"
+        f"{loaded.source}: {'valid, but its data are missing' if missing else 'good'} "
+        f"({loaded.run.name}: {loaded.run.data.kind}, {loaded.run.model.kind}, "
+        f"{loaded.run.exchange.kind})",
+        flush=True,
     )
+    if missing:
+        say(f"hpctrain: warning: {missing}", file=sys.stderr)
     if ranks:
         from hpctrain.analysis.memory_need import memory_need
 

@@ -8,6 +8,7 @@ import typer
 
 from hpctrain.cli.arguments import Config, Set
 from hpctrain.cli.output import say
+from hpctrain.errors import UsageError
 
 
 def config(
@@ -16,8 +17,25 @@ def config(
     origin: Annotated[
         bool, typer.Option("--origin", help="One line per value with the layer that set it.")
     ] = False,
+    example: Annotated[
+        str | None,
+        typer.Option(
+            metavar="[NAME]",
+            help="Print an example as one self-contained file; without NAME, list the examples.",
+        ),
+    ] = None,
 ) -> None:
-    """Print the resolved configuration as TOML."""
+    """Print the resolved configuration, or an example, as TOML."""
+    if example is not None:
+        if config or set_ or origin:
+            raise UsageError(
+                "--example takes neither CONFIG.toml, --set nor --origin. Save the example first: "
+                "hpctrain config --example NAME > my.toml"
+            )
+        from hpctrain.config.example import example_text
+
+        say(example_text(example) if example else _example_list(), end="")
+        return
     from hpctrain.config.read import load
     from hpctrain.config.toml_text import to_toml
 
@@ -31,6 +49,24 @@ def config(
     width = max(len(f"{key} = {value}") for key, value, _ in rows)
     for key, value, where in rows:
         say(f"{f'{key} = {value}':<{width}}  # {where}")
+
+
+def _example_list() -> str:
+    """Return one line for each example: its name, its data set and what it shows."""
+    from textwrap import shorten
+
+    from hpctrain.config.example import examples, summary
+    from hpctrain.config.read import load
+    from hpctrain.data.locate import data_set_of
+
+    rows = [("example", "data set", "")]
+    for name, path in examples().items():
+        data_set = data_set_of(load(path).run.data) or "(built in)"
+        rows.append((name, data_set, shorten(summary(path), 78, placeholder=" ...")))
+    names, data_sets = (max(len(row[column]) for row in rows) for column in (0, 1))
+    lines = [f"{row[0]:<{names}}  {row[1]:<{data_sets}}  {row[2]}".rstrip() for row in rows]
+    usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its data set"
+    return "\n".join([*lines, "", f"next: {usage}", ""])
 
 
 def schema() -> None:

@@ -13,6 +13,7 @@ import sys
 import time
 from copy import copy
 from pathlib import Path
+from shlex import quote
 from typing import Annotated
 
 import typer
@@ -24,6 +25,7 @@ from hpctrain.cli.calibrate import calibrate
 from hpctrain.cli.check import check
 from hpctrain.cli.config import config, schema
 from hpctrain.cli.container import app as container
+from hpctrain.cli.data import data
 from hpctrain.cli.diversity import diversity
 from hpctrain.cli.doctor import doctor, topology
 from hpctrain.cli.evaluate import evaluate
@@ -63,6 +65,8 @@ EPILOG = """Examples:
   mpirun -n 4 hpctrain train my.toml --out runs/a --resume auto
   hpctrain check my.toml --set lr.base=0.3              validate without MPI
   hpctrain config > my.toml                             start from the built-in one
+  hpctrain config --example                             list the examples; add a name to print one
+  hpctrain data fashion-mnist                           download the data set of an example
   mpirun -n 4 hpctrain doctor                           what would go wrong here, and the fix
   mpirun -n 4 hpctrain diversity --checkpoint runs/a    how large a batch these gradients bear
   mpirun -n 4 hpctrain plan my.toml --nodes 1,2,4,8 --link 25gbit      how many nodes pay
@@ -141,6 +145,7 @@ def train(
 
 app.command()(check)
 app.command()(config)
+app.command()(data)
 app.command()(schema)
 
 
@@ -187,35 +192,50 @@ def export(
     ],
     out: Annotated[
         Path | None,
-        typer.Argument(metavar="FILE", help="Default: model.safetensors in the run folder."),
+        typer.Argument(
+            metavar="FILE",
+            help="Default: model.safetensors in the run folder. For a Hugging Face model also a "
+            "folder, which from_pretrained then loads.",
+        ),
     ] = None,
 ) -> None:
     """Write a run's model as a safetensors file that plain PyTorch loads."""
     from hpctrain.errors import UsageError, WriteError
     from hpctrain.runs.checkpoint import durable, manifest
     from hpctrain.runs.export import MODEL, export_model
+    from hpctrain.runs.pretrained import copy_pretrained_files, has_pretrained_files
     from hpctrain.runs.report import last_step
 
     found = manifest.named(run)
+    run_folder = found.path.parent.parent
+    pretrained = has_pretrained_files(run_folder)
     if out is None:
         whole = found.path != run  # of a checkpoint that is named, beside the run's last model
-        out = found.path.parent.parent / (
-            MODEL if whole else f"model-{found.path.name}.safetensors"
-        )
-    if (out.parent / manifest.MANIFEST).exists():
+        out = run_folder / (MODEL if whole else f"model-{found.path.name}.safetensors")
+    elif pretrained and out.suffix != ".safetensors":
+        out /= MODEL
+    as_folder = pretrained and out.name == MODEL
+    if any((folder / manifest.MANIFEST).exists() for folder in out.parents[: 1 + as_folder]):
         raise UsageError(f"{out}: old checkpoints are deleted with all they hold; write elsewhere")
     try:
+        if as_folder:
+            copy_pretrained_files(run_folder, out.parent)
         export_model(found.path, out)
     except OSError as error:
         raise WriteError(f"{out}: {durable.reason(error)}") from None
     say(f"{out}: the model after step {found.step:,}")
-    if found.path != run and (reached := last_step(found.path.parent.parent)) > found.step:
+    if found.path != run and (reached := last_step(run_folder)) > found.step:
         say(
             f"hpctrain: warning: the run reached step {reached:,}, but its newest good checkpoint "
             f"is of step {found.step:,}: the exported model lacks the steps in between",
             file=sys.stderr,
         )
+    if as_folder:
+        say(f'from_pretrained("{out.parent}") loads it')
+        return
     say(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
+    if pretrained:
+        say(f"for from_pretrained, name a folder: hpctrain export {quote(str(run))} FOLDER")
 
 
 app.command(context_settings={"allow_interspersed_args": False})(run)
@@ -248,6 +268,8 @@ def run_command_line(arguments: list[str]) -> int:
     asks = _FOR_THE_SHELL in os.environ or first in _ABOUT_ALL
     if not asks and (not first or first.startswith("-") or first.endswith(".toml")):
         arguments = ["train", *arguments]
+    if first == "config" and arguments[-1] == "--example":
+        arguments = [*arguments, ""]  # typer has no options whose value is optional
     own: list[str] | None = None
     if first == "submit" and "--" in arguments:
         cut = arguments.index("--")

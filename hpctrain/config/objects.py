@@ -61,6 +61,8 @@ def _name_of(value: Any, key: str) -> str:
         ConfigError: there is none, as for a function inside another one.
     """
     module, name = getattr(value, "__module__", None), getattr(value, "__name__", "")
+    if inspect.ismethod(value) and inspect.isclass(value.__self__):  # such as from_pretrained
+        return f"{_name_of(value.__self__, key)}.{name}"
     if getattr(sys.modules.get(str(module)), name, None) is value:
         return f"{module}:{name}"
     if _called(value) == name:

@@ -9,17 +9,9 @@ import numpy as np
 
 from hpctrain.data.files import Root
 from hpctrain.data.rows import Rows
-from hpctrain.data.table import ArrayFiles
 from hpctrain.errors import BackendError, DataError, HpctrainError
 
 HDF5 = (".h5", ".hdf5", ".hdf", ".he5", ".nc")
-
-
-def files_of(table: ArrayFiles) -> dict[str, Path]:
-    """As `Source.files`. Local."""
-    keys = ("inputs", "targets", "test_inputs", "test_targets")
-    given = {key: getattr(table, key) for key in keys if getattr(table, key)}
-    return {key: _find(table.root, name.partition(":")[0], key) for key, name in given.items()}
 
 
 def open_arrays(

@@ -14,7 +14,7 @@ from typing import IO, Any, cast
 import numpy as np
 
 from hpctrain.data.arrays import ArraySamples
-from hpctrain.data.files import COMPRESSED, Root, Stream
+from hpctrain.data.files import Root, Stream
 from hpctrain.data.node_copy import Survey, load_once
 from hpctrain.data.source import at_most, check_images, scale, scale_as_keys
 from hpctrain.data.spec import DataSets, Spec
@@ -27,9 +27,6 @@ _SHAPE = (3, 32, 32)
 _RECORD_BYTES = 1 + 3 * 32 * 32
 _BLOCK_RECORDS = 1000
 _TEST_FILE = "test_batch.bin"
-_FOLDER = "cifar-10-batches-bin"
-_ARCHIVE = "cifar-10-binary.tar"
-_PICKLED = ("cifar-10-batches-py", "cifar-10-python.tar.gz")
 
 
 def load(table: CifarBinary, node: Communicator, seed: int) -> DataSets:
@@ -55,7 +52,7 @@ def load(table: CifarBinary, node: Communicator, seed: int) -> DataSets:
 
 def _survey(table: CifarBinary) -> Survey:
     check_images(table, *_SHAPE)
-    path = files_of(table)["path"]
+    path = table.files()["path"]
     n_train = at_most(table.train_files * table.records_per_file, table.limit_train)
     n_test = at_most(table.records_per_file, table.limit_test)
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
@@ -71,21 +68,6 @@ def _survey(table: CifarBinary) -> Survey:
         return scale(table, arrays["train_images"])
 
     return Survey(shapes, fill)
-
-
-def files_of(table: CifarBinary) -> dict[str, Path]:
-    """As `Source.files`. Local."""
-    root, names = Root.of(table.root), [table.path] if table.path else _usual_places()
-    try:
-        return {"path": root.find("CIFAR-10 (binary version)", names, key="path")}
-    except DataError as error:
-        places = [folder / name for folder in root.folders for name in _PICKLED]
-        if found := [place for place in places if place.exists()]:
-            raise DataError(
-                f"{found[0]} is CIFAR-10's version for Python, whose files can run code when "
-                f"they are read. Fetch the binary version, {_ARCHIVE}.gz, from the same page"
-            ) from error
-        raise
 
 
 def _places(table: CifarBinary) -> dict[str, tuple[str, int]]:
@@ -168,8 +150,3 @@ def _read(
         rows = slice(first + done, first + done + count)
         labels[rows] = records[:, 0]
         images[rows] = records[:, 1:].reshape(count, *_SHAPE)
-
-
-def _usual_places() -> list[str]:
-    names = [_FOLDER, *(_ARCHIVE + ending for ending in ("", *COMPRESSED))]
-    return names + [f"cifar10/{name}" for name in names]

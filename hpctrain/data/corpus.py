@@ -130,7 +130,7 @@ class TextSamples:
     a window's tokens, targets the tokens one place further on.
 
     Args:
-        tokens: (n,) uint8 or uint16.
+        tokens: (n,) unsigned integers.
         context: tokens in a window.
         shift_seed: None = all epochs cut at multiples of `context`.
     """

@@ -7,6 +7,7 @@ import codecs
 import gzip
 import lzma
 import os
+import shlex
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -17,6 +18,7 @@ from typing import IO, Any, NoReturn
 
 import numpy as np
 
+from hpctrain.data.published import NOVELS, data_set_with
 from hpctrain.errors import DataError
 
 COMPRESSED: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
@@ -26,6 +28,8 @@ _STARTS = {b"\x1f\x8b": ".gz", b"BZh": ".bz2", b"\xfd7zXZ\x00": ".xz"}
 """First bytes of such files."""
 
 CHUNK_BYTES = 4 << 20
+
+_WORKING_DIRECTORY = "the working directory"
 
 
 @dataclass(frozen=True)
@@ -37,14 +41,14 @@ class Root:
     """Who chose the first of them."""
 
     @classmethod
-    def of(cls, configured: str) -> Root:
+    def of(cls, configured: str, environment: Mapping[str, str] = os.environ) -> Root:
         """`configured` (data.root), else $HPCTRAIN_DATA, then the working directory. Local."""
         if configured:
-            return cls([Path(configured).expanduser().absolute()], "data.root")
-        if from_environment := os.environ.get("HPCTRAIN_DATA"):
-            site = Path(from_environment).expanduser().absolute()
+            return cls([Path(os.path.expanduser(configured)).absolute()], "data.root")
+        if from_environment := environment.get("HPCTRAIN_DATA"):
+            site = Path(os.path.expanduser(from_environment)).absolute()
             return cls(list(dict.fromkeys([site, Path.cwd()])), "$HPCTRAIN_DATA")
-        return cls([Path.cwd()], "the working directory")
+        return cls([Path.cwd()], _WORKING_DIRECTORY)
 
     def find(self, what: str, names: Sequence[str], *, key: str) -> Path:
         """The first of `names` that exists. Local.
@@ -57,17 +61,39 @@ class Root:
         Raises:
             DataError: none exists; lists every path looked at and what to do.
         """
-        looked_at = [folder / os.path.expanduser(name) for folder in self.folders for name in names]
-        looked_at = list(dict.fromkeys(looked_at))
-        for path in looked_at:
-            if path.exists():
-                return path
-        places = "\n".join(f"  {path}" for path in looked_at)
+        if path := self.first(names):
+            return path
+        places = "\n".join(f"  {path}" for path in self._paths(names))
         raise DataError(
             f"{what} not found. Looked for:\n{places}\nThe folder {self.folders[0]} comes from "
-            f"{self.chosen_by}. Set data.root or $HPCTRAIN_DATA to the folder that holds the data "
-            f"set, or name the file with data.{key}."
+            f"{self.chosen_by}. {self.remedy(names, key)}"
         )
+
+    def first(self, names: Sequence[str]) -> Path | None:
+        """Return the first of `names` that exists, or None. Local."""
+        return next(filter(os.path.exists, self._paths(names)), None)
+
+    def remedy(self, names: Sequence[str], key: str) -> str:
+        """Say how to get a missing file, with the command if it belongs to an example. Local."""
+        elsewhere = (
+            "Set data.root or $HPCTRAIN_DATA to the folder that holds the data set, or name the "
+            f"file with data.{key}."
+        )
+        data_set = data_set_with(names)
+        if data_set is None:
+            return elsewhere
+        action = "For how to make it, run" if data_set == NOVELS else "To download it, run"
+        return f"{elsewhere} {action}:\n  {self.download_command(data_set)}"
+
+    def download_command(self, data_set: str) -> str:
+        """Return the command that puts a data set where this root finds it. Local."""
+        # A job's $HPCTRAIN_DATA need not be set in the shell where the command is typed.
+        root = [] if self.chosen_by == _WORKING_DIRECTORY else ["--root", str(self.folders[0])]
+        return shlex.join(["hpctrain", "data", data_set, *root])
+
+    def _paths(self, names: Sequence[str]) -> list[Path]:
+        paths = (folder / os.path.expanduser(name) for folder in self.folders for name in names)
+        return list(dict.fromkeys(paths))
 
 
 def with_endings(name: str) -> list[str]:

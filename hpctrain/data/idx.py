@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.data.arrays import ArraySamples
-from hpctrain.data.files import Root, Stream, is_packed, with_endings
+from hpctrain.data.files import Stream, is_packed
 from hpctrain.data.node_copy import Survey, load_once
 from hpctrain.data.source import at_most, check_images, scale, scale_as_keys
 from hpctrain.data.spec import DataSets, Spec
@@ -50,7 +50,7 @@ def load(table: Idx, node: Communicator, seed: int) -> DataSets:
 
 
 def _survey(table: Idx) -> Survey:
-    paths = files_of(table)
+    paths = table.files()
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     counts: dict[str, int] = {}
     for split, limit in (("train", table.limit_train), ("test", table.limit_test)):
@@ -84,17 +84,6 @@ def _survey(table: Idx) -> Survey:
     return Survey(shapes, fill)
 
 
-def files_of(table: Idx) -> dict[str, Path]:
-    """As `Source.files`. Local."""
-    root, found = Root.of(table.root), {}
-    for split in _SPLITS:
-        for part in ("images", "labels"):
-            name = f"{split}_{part}"
-            places = _usual_places(table.folder, getattr(table, name))
-            found[name] = root.find(f"the {split} {part}", places, key=name)
-    return found
-
-
 def _check_labels(table: Idx, path: Path, labels: np.ndarray) -> None:
     bad = np.flatnonzero(labels >= table.classes)
     if len(bad):
@@ -102,13 +91,6 @@ def _check_labels(table: Idx, path: Path, labels: np.ndarray) -> None:
             f"{path}: label {labels[bad[0]]} of record {bad[0]} (byte {8 + bad[0]}) is not in "
             f"0..{table.classes - 1}; set data.classes, or fetch the file again"
         )
-
-
-def _usual_places(folder: str, name: str) -> list[str]:
-    """Also where torchvision puts the files, and under the name with a dot that others give."""
-    names = [name, name.replace("-idx", ".idx")]
-    places = [Path(folder) / below / each for below in ("", "raw") for each in names]
-    return list(dict.fromkeys(file for place in places for file in with_endings(str(place))))
 
 
 def _header(stream: Stream, dimensions: tuple[int, ...]) -> tuple[int, ...]:

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from hpctrain.data.arrays import normalised
-from hpctrain.data.files import Root, walk
+from hpctrain.data.files import walk
 from hpctrain.data.node_copy import agree
 from hpctrain.data.partition import hold_out
 from hpctrain.data.seeding import Purpose, sample_bits
@@ -102,17 +102,8 @@ def load(table: ImageFolder, node: Communicator, seed: int) -> DataSets:
     )
 
 
-def files_of(table: ImageFolder) -> dict[str, Path]:
-    """As `Source.files`. Local."""
-    root = Root.of(table.root)
-    found = {"train": root.find("the training images", [table.train], key="train")}
-    if table.test:
-        found["test"] = root.find("the held-out images", [table.test], key="test")
-    return found
-
-
 def _tests_on_itself(table: ImageFolder) -> bool:
-    folders = files_of(table)
+    folders = table.files()
     return folders["train"].resolve() == folders["test"].resolve()
 
 
@@ -123,7 +114,7 @@ def _look(table: ImageFolder) -> tuple[list[str], list[list[list[str]]], str, bo
         Classes; files of each, in the training and in the held-out folder; `DataSets.doubt`;
         whether `every_folder` makes a difference.
     """
-    folders = files_of(table)
+    folders = table.files()
     folder = folders["train"]
     found = _images(folder, table.every_folder)
     classes = list(found)

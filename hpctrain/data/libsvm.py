@@ -16,7 +16,6 @@ import numpy as np
 import torch
 
 from hpctrain.data.arrays import ArraySamples
-from hpctrain.data.files import Root, with_endings
 from hpctrain.data.libsvm_text import Examples, SparseRows, read_examples
 from hpctrain.data.node_copy import Survey, free_memory, load_once
 from hpctrain.data.partition import hold_out
@@ -167,19 +166,9 @@ def _survey(table: Libsvm) -> Survey:
     return Survey(shapes, fill, facts)
 
 
-def files_of(table: Libsvm) -> dict[str, Path]:
-    """As `Source.files`. Local."""
-    return {key: _find(table, key) for key in ("train", "test") if getattr(table, key)}
-
-
-def _find(table: Libsvm, key: str) -> Path:
-    what = "the training examples" if key == "train" else "the held-out examples"
-    return Root.of(table.root).find(what, with_endings(getattr(table, key)), key=key)
-
-
 def _read(table: Libsvm, key: str) -> Examples:
     return read_examples(
-        _find(table, key), first_index=table.first_index, n_features=table.n_features
+        table.files()[key], first_index=table.first_index, n_features=table.n_features
     )
 
 

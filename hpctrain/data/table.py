@@ -6,6 +6,7 @@ A table loads no torch. It imports what reads the data when it loads them; how i
 from __future__ import annotations
 
 import json
+import os
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -94,7 +95,23 @@ class Source(Table):
         Raises:
             DataError: one is missing.
         """
-        return {}
+        from hpctrain.data.locate import files_of
+
+        return files_of(self)
+
+    def missing(self, environment: Mapping[str, str] = os.environ) -> str | None:
+        """Say which files are missing here and how to get them; None if there are none. Local.
+
+        It loads no torch and reads no data. What a user's own function reads is not known.
+
+        Args:
+            environment: The environment of the run, for $HPCTRAIN_DATA.
+        """
+        if isinstance(self, Digits | Synthetic | CustomData):
+            return None  # without importing NumPy
+        from hpctrain.data.locate import missing_data
+
+        return missing_data(self, environment)
 
     def _has_labels(self) -> bool:
         return True
@@ -218,12 +235,6 @@ class Idx(Images):
 
         return load(self, node, seed)
 
-    def files(self) -> dict[str, Path]:
-        """As `Source.files`."""
-        from hpctrain.data.idx import files_of
-
-        return files_of(self)
-
 
 class CifarBinary(Images):
     """[data] kind = "cifar-binary": five files of training records and one of held-out ones."""
@@ -243,12 +254,6 @@ class CifarBinary(Images):
         from hpctrain.data.cifar_binary import load
 
         return load(self, node, seed)
-
-    def files(self) -> dict[str, Path]:
-        """As `Source.files`."""
-        from hpctrain.data.cifar_binary import files_of
-
-        return files_of(self)
 
 
 class ImageFolder(OnDisk, Images):
@@ -291,12 +296,6 @@ class ImageFolder(OnDisk, Images):
 
         return load(self, node, seed)
 
-    def files(self) -> dict[str, Path]:
-        """As `Source.files`."""
-        from hpctrain.data.image_folder import files_of
-
-        return files_of(self)
-
 
 class ArrayFiles(OnDisk, ItemSource):
     """[data] kind = "arrays": one array of inputs, one of targets; a sample is a row of each.
@@ -324,12 +323,6 @@ class ArrayFiles(OnDisk, ItemSource):
 
         names = (self.inputs, self.targets, self.test_inputs, self.test_targets)
         return open_arrays, (self.root, *names)
-
-    def files(self) -> dict[str, Path]:
-        """As `Source.files`."""
-        from hpctrain.data.array_files import files_of
-
-        return files_of(self)
 
     def moved(self, places: Mapping[str, str]) -> Source:
         inside = {key: "".join(getattr(self, key).partition(":")[1:]) for key in places}
@@ -400,12 +393,6 @@ class NamedColumns(Source):
 
         return load(self, node, seed)
 
-    def files(self) -> dict[str, Path]:
-        """As `Source.files`."""
-        from hpctrain.data.columns import files_of
-
-        return files_of(self)
-
 
 class Text(OnDisk):
     """[data] kind = "text": windows of `context` tokens, each predicting the next token."""
@@ -418,10 +405,33 @@ class Text(OnDisk):
     """Held-out text file; by default the last part of the training file."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)
     """Share of the training file, at its end, that is held out; by default 0.1 without `test`."""
-    tokens: Literal["byte", "char"] = "byte"
-    """byte: 256 tokens; char: the distinct characters of the training file (UTF-8), sorted."""
+    tokens: Literal["byte", "char", "tokenizer"] = "byte"
+    """byte: 256 tokens; char: the distinct characters of the training file (UTF-8), sorted;
+    tokenizer: those of `tokenizer`, and the default beside that key."""
+    tokenizer: Annotated[str, Field(min_length=1)] | None = None
+    """A Hugging Face tokenizer, as the name or folder that AutoTokenizer.from_pretrained takes."""
     context: int = Field(default=64, ge=1)
     """Tokens in a window."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _tokens_follow_tokenizer(cls, keys: Any) -> Any:
+        named = isinstance(keys, dict) and keys.get("tokenizer") is not None
+        return {"tokens": "tokenizer"} | keys if named else keys
+
+    @model_validator(mode="after")
+    def _tokenizer_fits(self) -> Text:
+        if self.tokenizer and self.tokens != "tokenizer":
+            raise ValueError(
+                f'tokens = "{self.tokens}" uses no tokenizer: write tokens = "tokenizer", or drop '
+                "tokenizer"
+            )
+        if self.tokens == "tokenizer" and not self.tokenizer:
+            raise ValueError(
+                'tokens = "tokenizer" needs a name or folder, such as tokenizer = '
+                '"distilbert/distilgpt2"'
+            )
+        return self
 
     @model_validator(mode="after")
     def _one_held_out_set(self) -> Text:
@@ -437,12 +447,6 @@ class Text(OnDisk):
         from hpctrain.data.text import load
 
         return load(self, node, seed)
-
-    def files(self) -> dict[str, Path]:
-        """As `Source.files`."""
-        from hpctrain.data.text import files_of
-
-        return files_of(self)
 
 
 class Libsvm(Source):
@@ -478,12 +482,6 @@ class Libsvm(Source):
         from hpctrain.data.libsvm import load
 
         return load(self, node, seed)
-
-    def files(self) -> dict[str, Path]:
-        """As `Source.files`."""
-        from hpctrain.data.libsvm import files_of
-
-        return files_of(self)
 
 
 class Synthetic(Source):

@@ -1,4 +1,4 @@
-"""Language modelling over a text file, by bytes or by characters.
+"""Language modelling over a text file, by bytes, by characters or by the tokens of a tokenizer.
 
 A plain file taken by bytes is mapped into memory; the system reads what is used, and all ranks of a
 node share it. Other texts are unpacked and encoded once per node into shared memory.
@@ -13,11 +13,12 @@ from typing import Any
 import numpy as np
 
 from hpctrain.data.corpus import Codebook, Corpus, TextSamples
-from hpctrain.data.files import Root, Stream, is_packed, with_endings, without_mark
+from hpctrain.data.files import Stream, is_packed, without_mark
 from hpctrain.data.node_copy import Survey, load_once
 from hpctrain.data.source import at_most
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.data.table import Text
+from hpctrain.data.tokenizer import TokenizedText, load_tokenizer, vocabulary_size
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
 
@@ -50,8 +51,10 @@ def load(table: Text, node: Communicator, seed: int) -> DataSets:
 
 
 def _survey(table: Text) -> Survey:
-    train = _open(table, "train")
-    test = _open(table, "test") if table.test else None
+    paths = table.files()
+    tokenizer = load_tokenizer(table.tokenizer) if table.tokenizer else None
+    train = _open(table, paths["train"], tokenizer)
+    test = _open(table, paths["test"], tokenizer) if table.test else None
     parts = {
         "train": _cut(table, "train", train, 0, train.count if test else _border(table, train)),
         "test": _cut(table, "test", test, 0, test.count)
@@ -69,7 +72,9 @@ def _survey(table: Text) -> Survey:
         n_tokens = len(vocabulary)
     if n_tokens > 2**16:
         raise DataError(f"{train.path}: {n_tokens} distinct characters; at most 65536 can be")
-    dtype = np.uint8 if n_tokens <= 256 else np.uint16
+    if tokenizer is not None:
+        n_tokens = vocabulary_size(tokenizer)
+    dtype = np.min_scalar_type(n_tokens - 1)
     mapped, shapes = {}, {}
     for split, part in parts.items():
         if isinstance(part.file, _Plain):
@@ -80,7 +85,7 @@ def _survey(table: Text) -> Survey:
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         codebook = Codebook(vocabulary) if vocabulary is not None else None
         for corpus in (train, test):
-            if isinstance(corpus, Corpus):
+            if isinstance(corpus, Corpus | TokenizedText):
                 mine = [
                     (arrays[split], part) for split, part in parts.items() if part.file is corpus
                 ]
@@ -90,18 +95,9 @@ def _survey(table: Text) -> Survey:
     return Survey(shapes, fill, {"mapped": mapped, "n_tokens": n_tokens})
 
 
-def files_of(table: Text) -> dict[str, Path]:
-    """As `Source.files`. Local."""
-    return {key: _find(table, key) for key in ("train", "test") if getattr(table, key)}
-
-
-def _find(table: Text, key: str) -> Path:
-    what = "the training text" if key == "train" else "the held-out text"
-    return Root.of(table.root).find(what, with_endings(getattr(table, key)), key=key)
-
-
-def _open(table: Text, key: str) -> _Plain | Corpus:
-    path = _find(table, key)
+def _open(table: Text, path: Path, tokenizer: Any) -> _File:
+    if tokenizer is not None:
+        return TokenizedText.read(path, tokenizer)
     if table.tokens == "char" or is_packed(path):
         return Corpus.read(path, by_character=table.tokens == "char")
     with Stream(path) as stream:
@@ -109,12 +105,12 @@ def _open(table: Text, key: str) -> _Plain | Corpus:
     return _Plain(path, path.stat().st_size)
 
 
-def _border(table: Text, file: _Plain | Corpus) -> int:
+def _border(table: Text, file: _File) -> int:
     fraction = _SHARE if table.test_fraction is None else table.test_fraction
     return file.count - int(file.count * fraction)
 
 
-def _cut(table: Text, split: str, file: _Plain | Corpus, start: int, stop: int) -> _Part:
+def _cut(table: Text, split: str, file: _File, start: int, stop: int) -> _Part:
     """The part of a file that a split takes, as far as its limit lets it."""
     limit = table.limit_train if split == "train" else table.limit_test
     if limit is not None:
@@ -123,8 +119,9 @@ def _cut(table: Text, split: str, file: _Plain | Corpus, start: int, stop: int) 
         stop = start + at_most(stop - start, wanted)
     least = TextSamples.tokens_for(1, table.context, shifted=split == "train")
     if stop - start < least:
+        unit = "token" if table.tokenizer else table.tokens
         raise DataError(
-            f"{file.path}: {stop - start} {table.tokens}s for the {split} part; one window with "
+            f"{file.path}: {stop - start} {unit}s for the {split} part; one window with "
             f"data.context = {table.context} needs {least}. Use a longer text or a shorter "
             "context"
         )
@@ -139,15 +136,20 @@ class _Plain:
     count: int
 
 
+_File = _Plain | Corpus | TokenizedText
+
+
 @dataclass(frozen=True)
 class _Part:
-    file: _Plain | Corpus
+    file: _File
     start: int
     stop: int
 
 
 def _encode(
-    corpus: Corpus, codebook: Codebook | None, targets: list[tuple[np.ndarray, _Part]]
+    corpus: Corpus | TokenizedText,
+    codebook: Codebook | None,
+    targets: list[tuple[np.ndarray, _Part]],
 ) -> None:
     """Write the tokens of each part into its array, letting the text go piece by piece."""
     for place, codes in corpus.release():

@@ -7,6 +7,7 @@ from torch.nn.parameter import is_lazy
 
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
+from hpctrain.models.pretrained import load_pretrained, prepare_pretrained
 from hpctrain.models.table import CustomModel
 from hpctrain.table import load_function
 
@@ -18,7 +19,10 @@ def make_model(table: CustomModel, spec: Spec) -> nn.Module:
         ConfigError: the module or function is missing, the arguments do not fit, or what it
             returned is not a module.
     """
-    module = load_function("model", table.kind, spec, **table.args)(spec, **table.args)
+    if table.pretrained:
+        module = load_pretrained(table)
+    else:
+        module = load_function("model", table.kind, spec, **table.args)(spec, **table.args)
     if not isinstance(module, nn.Module):
         raise ConfigError(
             f'model.kind = "{table.kind}" returned {type(module).__name__}; '
@@ -29,4 +33,6 @@ def make_model(table: CustomModel, spec: Spec) -> nn.Module:
             f'model.kind = "{table.kind}" returned a module with lazy layers, whose sizes are '
             "not known yet; let the function call it once, on torch.zeros(2, *spec.input_shape)"
         )
+    if table.pretrained:
+        prepare_pretrained(module, spec)
     return module

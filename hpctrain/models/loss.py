@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache
 from typing import Any, TypeVar
 
@@ -71,6 +72,10 @@ def per_sample_loss(
             "sample"
         )
     outputs = module(inputs)
+    if hasattr(outputs, "logits"):  # a Hugging Face model
+        outputs = outputs.logits
+        if spec.task == "language":  # its vocabulary may be padded beyond the tokenizer's
+            spec = replace(spec, n_outputs=max(spec.n_outputs, outputs.shape[-1]))
     if spec.task == "language":
         _require_shape(outputs, (*targets.shape, spec.n_outputs))
     if spec.many_labels or spec.ignore_index is not None:

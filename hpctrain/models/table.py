@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, model_validator
 
+from hpctrain.data.table import Source, Text
 from hpctrain.errors import ConfigError
 from hpctrain.table import PATTERN, Kinds, Table
 
@@ -25,6 +26,13 @@ class ModelKeys(Table):
     start: str = ""
     """Weights to start from: a safetensors file, such as the model.safetensors of a complete run,
     or what torch.save(model.state_dict(), FILE) wrote."""
+
+    def require_fit_to(self, data: Source) -> None:
+        """Check what the [data] table alone shows about whether the data fit. Local.
+
+        Raises:
+            ValueError: they do not.
+        """
 
     @abstractmethod
     def build(self, spec: Spec) -> nn.Module:
@@ -214,13 +222,29 @@ class CustomModel(ModelKeys):
 
     It is called as `function(spec, **args)` and returns an `nn.Module` that maps a batch of inputs
     to outputs of shape (B, n_outputs), for language (B, context, n_outputs). A module with a
-    method `per_sample_loss(inputs, targets)` decides its own loss (see `models/loss.py`).
+    method `per_sample_loss(inputs, targets)` decides its own loss (see `models/loss.py`). A
+    method named `from_pretrained`, as in "transformers:AutoModelForCausalLM.from_pretrained", is
+    called with `args` alone.
     """
 
     kind: Annotated[str, Field(pattern=PATTERN)]
     """Where the function is: a module that Python can import, a colon, the function's name."""
     args: dict[str, Any] = {}
     """Keyword arguments for the function."""
+
+    @property
+    def pretrained(self) -> bool:
+        """Whether `kind` names a method `from_pretrained`, which takes no `spec`."""
+        return self.kind.endswith(".from_pretrained")
+
+    def require_fit_to(self, data: Source) -> None:
+        """Refuse to give a pretrained language model other tokens than its tokenizer's. Local."""
+        if self.pretrained and isinstance(data, Text) and not data.tokenizer:
+            name = self.args.get("pretrained_model_name_or_path", "NAME")
+            raise ValueError(
+                f"a pretrained model needs the tokens of its tokenizer, not data.tokens = "
+                f'"{data.tokens}": in [data], write tokenizer = "{name}" and leave out tokens'
+            )
 
     def build(self, spec: Spec) -> nn.Module:
         """What the user's function returns for `spec`. Local.

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from data_files import write_cifar
+from tiny_pretrained import overrides_for, save_tiny_model
 
 from hpctrain.config.read import load
 from hpctrain.start import run_on
@@ -39,6 +40,8 @@ def test_config_trains_three_steps(path, tmp_path, request):
         overrides += [f"data.root={tmp_path}", "data.records_per_file=40"]
     elif run.data.kind not in OWN_DATA:
         overrides.append(f"data.root={request.getfixturevalue('data_root')}")
+    if getattr(run.data, "tokenizer", None):
+        overrides += overrides_for(save_tiny_model(tmp_path / "tiny"))
     whole = load(path, overrides)
     train = whole.run.train.model_copy(update={"epochs": None, "steps": 3})
     loaded = replace(whole, run=whole.run.model_copy(update={"train": train}))

@@ -1,0 +1,180 @@
+"""Downloading a published file, so that it is either complete and verified, or absent.
+
+The bytes go into a hidden file of this process beside the target, which is renamed once its
+checksum is right. Two downloads of the same file therefore need no lock.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import http.client
+import os
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+import uuid
+from collections.abc import Callable, Generator, Iterable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from hpctrain import __version__
+from hpctrain.data.files import COMPRESSED, Stream, with_endings
+from hpctrain.data.published import PublishedFile
+from hpctrain.errors import DataError, UsageError, WriteError
+
+TIMEOUT_S = 30.0
+"""The longest wait for a connection, and for the next bytes on it."""
+_ABANDONED_AFTER_S = 3600.0
+"""A partial file that has not grown for so long was left by a process that was killed."""
+_BLOCK_BYTES = 1 << 18
+
+
+def url_of(file: PublishedFile, mirror: str | None) -> str:
+    """Return the address of a file at its publisher, or below a mirror's base URL. Local.
+
+    Raises:
+        UsageError: the mirror is no usable URL.
+    """
+    if not mirror:
+        return file.url
+    if not _is_base_url(mirror):
+        shown = mirror.rpartition("@")[2]  # without a password
+        raise UsageError(
+            f"the mirror {shown} must be a base URL without a login, a query or blanks, such as "
+            "https://mirror.example.org/data or file:///project/data (--mirror, "
+            "$HPCTRAIN_DATA_MIRROR)"
+        )
+    return f"{mirror.rstrip('/')}/{file.path}"
+
+
+def _is_base_url(text: str) -> bool:
+    try:
+        parts = urllib.parse.urlsplit(text)
+        remote = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+    local = parts.scheme == "file" and not parts.netloc and parts.path.startswith("/")
+    plain = text.isascii() and text.isprintable() and not set(text) & set(" ?#")
+    return (remote or local) and plain and "@" not in parts.netloc
+
+
+def verified_copy(file: PublishedFile, folders: Iterable[Path]) -> Path | None:
+    """Return a copy with the right checksum, if the first data folder with a copy has one. Local.
+
+    A file that is published uncompressed also counts if it has been compressed since.
+    """
+    published_compressed = Path(file.path).suffix in COMPRESSED
+    names = [file.path] if published_compressed else with_endings(file.path)
+    copies = ([f / name for name in names if os.path.exists(f / name)] for f in folders)
+    for path in next(filter(None, copies), []):
+        digest = hashlib.new(file.algorithm, usedforsecurity=False)
+        with suppress(OSError, DataError):
+            with open(path, "rb") if path.name == Path(file.path).name else Stream(path) as stream:
+                while block := stream.read(_BLOCK_BYTES):
+                    digest.update(block)
+            if digest.hexdigest() == file.checksum:
+                return path
+    return None
+
+
+def download(file: PublishedFile, url: str, folder: Path, advance: Callable[[int], None]) -> Path:
+    """Download a file to its place in a data folder. Local.
+
+    Args:
+        file: What is expected.
+        url: Where it is served. The proxy variables of the environment apply.
+        folder: The data folder. A file at the target is replaced only by a verified one.
+        advance: Called with the size of each block that has arrived.
+
+    Returns:
+        The path of the file.
+
+    Raises:
+        DataError: the transfer failed, or brought other bytes than the published ones.
+        WriteError: the folder cannot be written, or the disk is full.
+    """
+    target = folder / file.path
+    partial = target.with_name(f".{target.name}.part-{uuid.uuid4().hex}")
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        _remove_abandoned(target)
+        with open(partial, "xb") as out, closing(_verified_blocks(file, url)) as blocks:
+            for block in blocks:
+                out.write(block)
+                advance(len(block))
+            out.flush()
+            os.fsync(out.fileno())
+        os.replace(partial, target)
+    except OSError as error:
+        raise WriteError(
+            f"{target}: cannot be written: {error.strerror}. Name another data folder with "
+            "--root, such as --root . for the working directory"
+        ) from None
+    finally:
+        with suppress(OSError):
+            partial.unlink()
+    return target
+
+
+def _remove_abandoned(target: Path) -> None:
+    for partial in target.parent.glob(f".{target.name}.part-*"):
+        with suppress(OSError):
+            if time.time() - partial.stat().st_mtime > _ABANDONED_AFTER_S:
+                partial.unlink()
+
+
+def _verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, None, None]:
+    """Yield what the server sends, and raise DataError unless that is the published file."""
+    digest, received = hashlib.new(file.algorithm, usedforsecurity=False), 0
+    request = urllib.request.Request(url, headers={"User-Agent": f"hpctrain/{__version__}"})
+    try:
+        with urllib.request.build_opener().open(request, timeout=TIMEOUT_S) as response:
+            announced = response.headers.get("Content-Length", "")
+            while received <= file.size_bytes and (block := response.read1(_BLOCK_BYTES)):
+                digest.update(block)
+                received += len(block)
+                yield block
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise DataError(_failure(url, error)) from None
+    if received < file.size_bytes and announced != str(received):
+        raise DataError(
+            f"{url}: the connection ended after {received:,} of {file.size_bytes:,} bytes. "
+            "Nothing of this file was kept; run the command again"
+        )
+    if digest.hexdigest() != file.checksum:
+        size = f"over {file.size_bytes:,}" if received > file.size_bytes else f"{received:,}"
+        raise DataError(
+            f"{url}: is not the published file: {size} bytes with {file.algorithm} "
+            f"{digest.hexdigest()}, instead of {file.size_bytes:,} bytes with {file.checksum}. "
+            "Nothing of it was kept. A proxy may have answered with a page of its own; try again, "
+            "or name another source with --mirror URL"
+        )
+
+
+def _failure(url: str, error: Exception) -> str:
+    """Describe a failed transfer. A proxy's address is left out, as it may hold a password."""
+    cause = error.reason if isinstance(error, urllib.error.URLError) else error
+    if isinstance(error, urllib.error.HTTPError):
+        error.close()
+        reason = f"the server answered {error.code} {error.reason}"
+    elif isinstance(cause, TimeoutError):
+        reason = f"no answer for {TIMEOUT_S:g} s"
+    elif isinstance(cause, ValueError | http.client.InvalidURL) and not isinstance(cause, OSError):
+        reason = "the address of the proxy or of a redirection is no valid URL"
+    else:
+        reason = getattr(cause, "strerror", None) or str(cause)
+    parts = urllib.parse.urlsplit(url)
+    if parts.scheme == "file":
+        return f"{url}: {reason}. A mirror has the layout of a folder that `hpctrain data` filled"
+    variable = f"${parts.scheme}_proxy"
+    if parts.scheme in urllib.request.getproxies() and not urllib.request.proxy_bypass(
+        parts.netloc
+    ):
+        reason, remedy = f"{reason} (through the proxy of {variable})", f"check {variable}"
+    else:
+        remedy = f"set {variable} if your site has a proxy"
+    return (
+        f"{url}: {reason}. Nothing of this file was kept. Run the command again on a node that "
+        f"reaches this address, {remedy}, or name another source with --mirror URL"
+    )

@@ -1,0 +1,112 @@
+"""The data sets of the examples: where their publishers serve them, and their checksums."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True)
+class PublishedFile:
+    """One file, exactly as its publisher serves it."""
+
+    path: str
+    """Where it belongs below the data folder, and where a mirror serves it below its base URL."""
+    url: str
+    size_bytes: int
+    algorithm: Literal["md5", "sha256"]
+    checksum: str
+
+
+@dataclass(frozen=True)
+class PublishedSet:
+    """A data set that `hpctrain data` downloads."""
+
+    name: str
+    description: str
+    files: tuple[PublishedFile, ...]
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all its files."""
+        return sum(file.size_bytes for file in self.files)
+
+
+_ZALANDO = "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com"
+_LIBSVM = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary"
+_CHAR_RNN = (
+    "https://raw.githubusercontent.com/karpathy/char-rnn/6f9487a6fe5b420b7ca9afb0d7c078e37c1d1b4e"
+)
+
+
+def _fashion(name: str, size_bytes: int, md5: str) -> PublishedFile:
+    return PublishedFile(f"fashion-mnist/{name}", f"{_ZALANDO}/{name}", size_bytes, "md5", md5)
+
+
+def _libsvm(name: str, size_bytes: int, sha256: str) -> PublishedFile:
+    return PublishedFile(f"libsvm/{name}", f"{_LIBSVM}/{name}", size_bytes, "sha256", sha256)
+
+
+# Addresses and MD5 sums: the table "Get the Data" in the README of zalandoresearch/fashion-mnist.
+_FASHION_MNIST = (
+    _fashion("train-images-idx3-ubyte.gz", 26_421_880, "8d4fb7e6c68d591d4c3dfef9ec88bf0d"),
+    _fashion("train-labels-idx1-ubyte.gz", 29_515, "25c81989df183df01b3e8a0aad5dffbe"),
+    _fashion("t10k-images-idx3-ubyte.gz", 4_422_102, "bef4ecab320f06d8554ea6380940ec79"),
+    _fashion("t10k-labels-idx1-ubyte.gz", 5_148, "bb300cfdad3c16e7a12a480ee83cd310"),
+)
+# MD5 sum: the table "Download" of https://www.cs.toronto.edu/~kriz/cifar.html, binary version.
+_CIFAR_10 = PublishedFile(
+    "cifar10/cifar-10-binary.tar.gz",
+    "https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz",
+    170_052_171,
+    "md5",
+    "c32a1d4ab5d03f1284b67883e8d87530",
+)
+# The publisher gives no checksum. This one is of the file in the commit that the address names.
+_SHAKESPEARE = PublishedFile(
+    "text/tinyshakespeare.txt",
+    f"{_CHAR_RNN}/data/tinyshakespeare/input.txt",
+    1_115_394,
+    "sha256",
+    "86c4e6aa9db7c042ec79f339dcb96d42b0075e16b8fc2e86bf0ca57e2dc565ed",
+)
+# The publisher gives no checksums. These are of copies of the files, and equal the sums that
+# other projects have recorded for their downloads from these addresses.
+_A9A = (
+    _libsvm("a9a", 2_329_875, "f5d5ffd8d865ff41328e7ee043e4b020816914ff6843ff15b98905ddbedce906"),
+    _libsvm("a9a.t", 1_164_628, "1f448a153f0320399a7e40836eb207655b0bde0f21fc941cc472193daa9f5de9"),
+)
+_W8A = _libsvm("w8a", 3_478_238, "6a9fa8fd5f524303240a5db07d4b3d4a51e8b7b4b20a914105d8e3e8c81640f2")
+
+PUBLISHED = {
+    data_set.name: data_set
+    for data_set in (
+        PublishedSet("fashion-mnist", "70,000 images of clothes (Zalando)", _FASHION_MNIST),
+        PublishedSet("cifar10", "60,000 colour images (A. Krizhevsky)", (_CIFAR_10,)),
+        PublishedSet("tinyshakespeare", "plays by Shakespeare (A. Karpathy)", (_SHAKESPEARE,)),
+        PublishedSet("a9a", "48,842 census records (LIBSVM Data)", _A9A),
+        PublishedSet("w8a", "49,749 web pages (LIBSVM Data)", (_W8A,)),
+    )
+}
+
+NOVELS = "novels"
+"""The one data set of the examples that has no publisher."""
+NOVELS_FILES = ("text/novels-train.txt", "text/novels-valid.txt")
+NOVELS_RECIPE = f"""\
+The novels have no publisher, so there is nothing to download. To make such a corpus, save about
+50 MB of public-domain books as UTF-8 text, for example from Project Gutenberg, in books/train,
+and two more books in books/valid. Then join them, and keep only ASCII so that the held-out text
+has no character that the training text lacks. In the data folder:
+
+  mkdir -p text
+  cat books/train/*.txt | LC_ALL=C tr -cd '\\n -~' > {NOVELS_FILES[0]}
+  cat books/valid/*.txt | LC_ALL=C tr -cd '\\n -~' > {NOVELS_FILES[1]}"""
+
+
+def data_set_with(paths: Collection[str]) -> str | None:
+    """Return the name of the data set that has a file at one of these relative paths. Local."""
+    for data_set in PUBLISHED.values():
+        if any(file.path in paths for file in data_set.files):
+            return data_set.name
+    return NOVELS if any(path in paths for path in NOVELS_FILES) else None

@@ -1,0 +1,88 @@
+"""A pretrained model that the configuration names: `kind = "module:Class.from_pretrained"`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from hpctrain.data.spec import Spec
+from hpctrain.data.tokenizer import OFFLINE_ADVICE
+from hpctrain.errors import ConfigError, DataError
+from hpctrain.models.table import CustomModel
+from hpctrain.table import load_function
+
+
+def load_pretrained(table: CustomModel) -> Any:
+    """Call the method `from_pretrained` with the table's `args`. Local.
+
+    Raises:
+        ConfigError: the method is missing, or the arguments do not fit.
+        DataError: the model's files are neither on this node nor within its reach.
+    """
+    load = load_function("model", table.kind, **table.args)
+    try:
+        return load(**table.args)
+    except OSError as error:
+        raise DataError(
+            f'model.kind = "{table.kind}" cannot load the model: {error}\n{OFFLINE_ADVICE}'
+        ) from error
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f'model.kind = "{table.kind}" refuses [model.args]: {error}') from error
+
+
+def prepare_pretrained(module: nn.Module, spec: Spec) -> None:
+    """Make a loaded model ready for training, and check a language model against the data. Local.
+
+    Raises:
+        ConfigError: the data have more tokens or longer windows than the model takes, or it does
+            not predict next tokens.
+    """
+    if hasattr(module, "get_input_embeddings") and not hasattr(module, "per_sample_loss"):
+        if spec.task == "language":
+            _require_fit(module, spec)
+        if getattr(module.config, "use_cache", False):
+            module.register_forward_pre_hook(_without_cache, with_kwargs=True)
+    module.train()  # from_pretrained switches dropout off
+
+
+def _require_fit(model: Any, spec: Spec) -> None:
+    n_embeddings = model.get_input_embeddings().weight.shape[0]
+    if spec.n_outputs > n_embeddings:
+        raise ConfigError(
+            f"the data have {spec.n_outputs:,} different tokens and the model has only "
+            f"{n_embeddings:,}; use the model's own tokenizer"
+        )
+    longest = getattr(model.config, "max_position_embeddings", None)
+    if longest and spec.input_shape and 0 < longest < spec.input_shape[0]:
+        raise ConfigError(
+            f"a window has {spec.input_shape[0]:,} tokens and the model takes at most "
+            f"{longest:,}; set data.context = {longest} or less"
+        )
+    # Data for a masked model, or with a label for each token, may be read in both directions.
+    next_token = spec.ignore_index is None and 2 * spec.n_outputs > n_embeddings
+    if next_token and not _is_causal(model, n_embeddings):
+        raise ConfigError(
+            f"{type(model).__name__} is no causal language model: it has no logits for the next "
+            "token, or sees the tokens that it is to predict. Load a model such as GPT-2 with "
+            'model.kind = "transformers:AutoModelForCausalLM.from_pretrained"'
+        )
+
+
+def _is_causal(model: Any, n_embeddings: int) -> bool:
+    """Test that the first logits do not depend on the second token; no config tells reliably."""
+    if model.config.is_encoder_decoder or not model.can_generate():
+        return False
+    token = n_embeddings // 2
+    inputs = torch.tensor([[token, token], [token, token - 1]], device=model.device)
+    if model.dtype != torch.float64:
+        model.float()  # as training will; half precision is too coarse for this test
+    with torch.no_grad():
+        first, second = model.eval()(inputs).logits[:, 0]
+    return bool((first - second).abs().max() <= 1e-4 * first.abs().max())
+
+
+def _without_cache(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Switch off the key-value cache, which a recomputed layer would append to twice."""
+    return args, {"use_cache": False} | kwargs

@@ -1,0 +1,37 @@
+"""A tiny, randomly initialised Hugging Face model with a tokenizer, saved in a folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+WORDS = ["[UNK]", "the", "king", "and", "queen", "of", "to", "I", "you", "my", "lord", "is"]
+
+
+def save_tiny_model(folder: Path) -> Path:
+    """Skips without transformers. As in many models, the vocabulary is padded."""
+    transformers = pytest.importorskip("transformers")
+    import tokenizers
+    import torch
+
+    vocabulary = {word: token for token, word in enumerate(WORDS)}
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "[UNK]"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(folder)
+    config = transformers.GPT2Config(
+        vocab_size=16, n_positions=8, n_embd=8, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0
+    )
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        transformers.GPT2LMHeadModel(config).to(torch.bfloat16).save_pretrained(folder)
+    return folder
+
+
+def overrides_for(folder: Path) -> list[str]:
+    """What makes the example for distilgpt2 use the tiny model."""
+    return [
+        f"data.tokenizer={folder}",
+        f"model.args.pretrained_model_name_or_path={folder}",
+        "data.context=8",
+    ]
