@@ -17,6 +17,11 @@ from hpctrain.loop import copied_model, dry_run, run_training
 from hpctrain.runs.checkpoint.durable import reason as describe
 from hpctrain.runs.checkpoint.manifest import folder_name
 from hpctrain.runs.export import MODEL, export_model, write_model
+from hpctrain.runs.pretrained import (
+    copy_pretrained_files,
+    has_pretrained_files,
+    keep_pretrained_files,
+)
 from hpctrain.trainer.announce import data_written_anew
 from hpctrain.trainer.build import Options, World, open_session
 from hpctrain.trainer.memory import explained
@@ -124,6 +129,9 @@ def run_on(world: World, loaded: Loaded, options: Options) -> RunOutcome:
             reason: str | None = "dry run"
             session.journal.say(dry_run(session))
         else:
+            if session.comm.rank == 0 and (folder := session.journal.folder):
+                tokenizer = getattr(session.run.data, "tokenizer", None)
+                keep_pretrained_files(folder, session.flat.module, tokenizer, session.clock.step)
             reason = run_training(session)
             if session.comm.rank == 0 and (folder := session.journal.folder):
                 for text in data_written_anew(session.run, folder / "env.json"):
@@ -183,6 +191,7 @@ def _export(session: Session) -> None:
     if session.comm.rank != 0 or folder is None:
         return
     try:
+        copy_pretrained_files(folder, folder)
         if saved:
             export_model(folder / "checkpoints" / folder_name(step), folder / MODEL)
         else:
@@ -223,4 +232,6 @@ def _following(loaded: Loaded, session: Session, reason: str | None, library: st
     if session.journal.folder and (session.journal.folder / MODEL).exists():
         model = session.journal.folder / MODEL
         lines.append(f'model.load_state_dict(safetensors.torch.load_file("{model}"))')
+        if has_pretrained_files(model.parent):
+            lines[-1] = f'from_pretrained("{model.parent}") loads the model'
     return lines

@@ -34,8 +34,8 @@ from pydantic_core import PydanticCustomError, PydanticKnownError, core_schema
 from hpctrain.errors import ConfigError
 from hpctrain.units import node_seconds, seconds
 
-PATTERN = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$"
-"""Of a `kind` that names a function."""
+PATTERN = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
+"""Of a `kind` that names a function: "module:function", or "module:Class.method"."""
 
 
 class Table(BaseModel):
@@ -242,7 +242,7 @@ def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> C
         own = "" if "." in table else f"; [{table}.args] must match its keyword arguments"
         raise ConfigError(
             f"{where} does not take these arguments: {error}. It is called as "
-            f"{kind.partition(':')[2]}({_CALLED[table]}){own}"
+            f"{kind.partition(':')[2]}({_CALLED[table] if positional else '**args'}){own}"
         ) from error
     except ValueError:
         pass  # some that are written in C do not say what they take
@@ -262,13 +262,24 @@ def _named(where: str, kind: str) -> Any:
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
+        package, _, attribute = (error.name or "").rpartition(".")
+        named = f"{module_name}.".startswith(f"{error.name}.")
+        if named and package in sys.modules and hasattr(sys.modules[package], attribute):
+            path = f"{module_name.removeprefix(f'{package}.')}.{name}"
+            raise ConfigError(
+                f'{where}: {error.name} is no module; write "{package}:{path}"'
+            ) from error
         raise ConfigError(
             f"{where}: {error}. Python must find the module on every rank: start in its folder "
             "(not in one where everybody may put files, such as /tmp), install it, or set "
             "PYTHONPATH"
         ) from error
     try:
-        found = getattr(module, name)
+        found: Any = module
+        for part in name.split("."):
+            if found is not module and _belongs_to_python(found):
+                raise _not_made_for_this(where)
+            found = getattr(found, part)
     except AttributeError as error:
         if module_name == "__main__":
             raise ConfigError(
@@ -359,7 +370,7 @@ class Kinds:
             context = {"discriminator": "kind", "tag": str(kind)}
             context["expected_tags"] = ", ".join(f"'{name}'" for name in [*known, *own])
             raise PydanticKnownError("union_tag_invalid", context)
-        if ".py:" in kind:
+        if ".py:" in kind and re.fullmatch(PATTERN, kind):
             why = f'{self.table}.kind = "{kind}": write "{kind.replace(".py:", ":")}"'
             raise PydanticCustomError("own", "{why}", {"why": why})
         function = next(filter(_calls, members), None)
@@ -490,6 +501,13 @@ def _is_of_python(module: str | None) -> bool:
         return False
     place = _place_of(module)
     return place is None or place.is_relative_to(Path(os.__file__).parent.resolve())
+
+
+def _belongs_to_python(owner: Any) -> bool:
+    """Whether a part of a dotted name is a module, class or object of Python's own library."""
+    if inspect.ismodule(owner):
+        return _is_of_python(owner.__name__)
+    return _is_of_python((owner if inspect.isclass(owner) else type(owner)).__module__)
 
 
 def _not_made_for_this(where: str) -> ConfigError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -130,15 +131,26 @@ def explain(
     return f"{origin}: {dotted} = {toml_value(given)}: {_rule(error, given, message)}"
 
 
+def _as_function(given: str) -> str:
+    """Respell a dotted name as "module:function" or "module:Class.method"; "" if it is neither."""
+    spelling = re.sub(r"\.py:+|:+", ":", given.removesuffix("()"))
+    if ":" not in spelling:
+        parts = spelling.split(".")
+        classes = [n for n, part in enumerate(parts) if n and part[:1].isupper()]
+        split = classes[0] if classes else -1
+        spelling = f"{'.'.join(parts[:split])}:{'.'.join(parts[split:])}"
+    return spelling if re.fullmatch(PATTERN, spelling) and not given.endswith(".py") else ""
+
+
 def nearest(given: object, allowed: Sequence[str]) -> str:
     """The end of a message about a name that is not among `allowed`. Local."""
     plain = {name.casefold(): name for name in allowed}
     word = str(given).casefold()
-    module, dot, name = str(given).rpartition(".")
+    spelling = _as_function(str(given))
     if VALUES.get(word) in plain:
         near = [VALUES[word]]
-    elif dot and any(":" in one for one in allowed):
-        near = [f"{module}:{name}"]
+    elif spelling and any(":" in one for one in allowed):
+        near = [spelling]
     else:
         near = [plain[one] for one in difflib.get_close_matches(word, plain, n=1)]
     hint = f'; did you mean "{near[0]}"?' if near else ""
@@ -207,9 +219,9 @@ def _rule(error: Any, given: Any, message: str) -> str:
     if kind == "string_pattern_mismatch":
         if not error["ctx"]["pattern"].startswith(PATTERN):
             return "has a character that is not allowed here"
-        module, _, name = str(given).replace(".py:", ":").replace(":", ".").rpartition(".")
+        spelling = _as_function(str(given))
         rule = 'must name a function of yours, as "module:function"'
-        return f'{rule}; write "{module}:{name}"' if module and name else rule
+        return f'{rule}; write "{spelling}"' if spelling else rule
     text = str(given).strip().casefold() if isinstance(given, str) else ""
     better: Any = None
     with suppress(ValueError, OverflowError):

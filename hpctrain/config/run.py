@@ -80,6 +80,7 @@ class Run(Table):
     def _combinations(self, info: ValidationInfo) -> Run:
         self.exchange.require_fit(self.train, self.optimiser)
         self.lr.require_fit(self.train)
+        self.model.require_fit_to(self.data)
         require_fit(self.regulariser, self.exchange.gives)
         if self.sync and self.exchange.scope == "world":
             raise ValueError(

@@ -69,7 +69,13 @@ def _predict(module: torch.nn.Module, inputs: Part, targets: Part) -> Any:
     inputs = floats_as(inputs, dtype_of(module))
     own: Callable[..., Any] | None = getattr(module, "predict", None)
     given = arguments(inputs, targets) if own else [_plain(inputs)]
-    return without_gradient(lambda: (own or module)(*given))
+    outputs = without_gradient(lambda: (own or module)(*given))
+    # The output of a Hugging Face model is a dictionary with more than its logits.
+    return (
+        outputs
+        if own or hasattr(module, "per_sample_loss")
+        else getattr(outputs, "logits", outputs)
+    )
 
 
 def _plain(part: Part) -> Any:
