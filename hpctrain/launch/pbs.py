@@ -6,6 +6,8 @@ Why a script looks as it does (measured on OpenPBS 23.06):
   know the deadline (--walltime), and a person uses `hpctrain stop`.
 - A user may not requeue a job. After exit 75 the script submits its continuation, which waits for
   the end of this job with afternotok; so none is left over when a run completes.
+- qdel, qrerun and a preemption send SIGTERM to every process of the job on its first node, and
+  SIGKILL after the queue's kill_delay (10 s). The ranks save in between if mpirun stays alive.
 - No comments among the directives; a job starts in $HOME, with a bare environment.
 """
 
@@ -18,6 +20,26 @@ from hpctrain.launch.mpirun_files import script_lines
 from hpctrain.launch.script import Parts, assemble
 from hpctrain.launch.site import Site
 from hpctrain.units import clock_text
+
+_ON_SIGTERM = """
+at_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
+on_term() { # qdel, a preemption, or the time limit
+    told=yes
+    # Ranks that have not saved by the limit get 3 s: the next job must be submitted before SIGKILL.
+    if at_limit; then (sleep 3 && kill -KILL "$launcher") &>/dev/null & fi
+}
+trap on_term TERM
+"""
+_KEEP_REMOTE_SHELL = r"""
+# The ssh through which mpirun reaches a node gets SIGTERM too, and mpirun would abort with it.
+if env --block-signal=TERM true 2>/dev/null; then
+    remote_shell=$({ cat "${chosen[@]}"; env; } 2>/dev/null |
+        sed -nE 's/^[A-Za-z_ ]*_(rsh|ssh)_agent *= *"?([^"]*).*/\2/p' | tail -n 1)
+    remote_shell="env --block-signal=TERM ${remote_shell:-ssh}"
+    export OMPI_MCA_plm_rsh_agent="$remote_shell" PRTE_MCA_plm_ssh_agent="$remote_shell"
+fi
+"""
+"""Follows `script_lines`, whose array `chosen` lists Open MPI's configuration files."""
 
 
 def render(job: Job, site: Site) -> str:
@@ -43,7 +65,7 @@ def render(job: Job, site: Site) -> str:
             index="PBS_ARRAY_INDEX",
             numbers=(f"cpus_per_rank={job.cpus_per_rank}",),
             start=(
-                "trap 'told=yes' TERM  # qdel, or the time limit",
+                *_ON_SIGTERM.strip().splitlines(),
                 'cd "$PBS_O_WORKDIR" || exit 73',
             ),
             begin=('job="$PBS_JOBID"', "attempt=${HPCTRAIN_ATTEMPT:-1}", "unset HPCTRAIN_ATTEMPT"),
@@ -59,7 +81,7 @@ def render(job: Job, site: Site) -> str:
             look="qstat",
             at_limit=(
                 "# At the time limit the run goes on, saved in time or not: only people end it.",
-                '[ "$SECONDS" -lt "$((limit_s - 5))" ] || told=',
+                "! at_limit || told=",
             ),
             unless_asked="",
             again=(),
@@ -141,9 +163,13 @@ def _mpirun(job: Job, site: Site) -> list[str]:
         *MPIRUN,
         *(by_file if site.hosts == "nodefile" else ()),
         *flags(job, site, default),
-        *(
-            (*forward_by_open_mpi(job, site, ("PBS_JOBID",)), *script_lines(job))
-            if open_mpi
-            else ()
-        ),
+        *(_open_mpi(job, site) if open_mpi else ()),
+    ]
+
+
+def _open_mpi(job: Job, site: Site) -> list[str]:
+    return [
+        *forward_by_open_mpi(job, site, ("PBS_JOBID",)),
+        *script_lines(job),
+        *_KEEP_REMOTE_SHELL.strip().splitlines(),
     ]

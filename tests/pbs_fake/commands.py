@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import sys
 from pathlib import Path
@@ -28,20 +29,38 @@ def qsub(pbs: Pbs, words: list[str]) -> None:
 
 
 def qstat(pbs: Pbs, words: list[str]) -> None:
-    """qstat -f [-x] -F json ID."""
-    history = "-x" in words
+    """qstat [-x] [-t] [-f [-F json]] ID."""
     job_id = pbs.full(words[-1])
     job = _job(pbs, job_id, "qstat")
-    if job["state"] == "F" and not history:
+    if _state(pbs, job) == "F" and "-x" not in words:
         raise Refused(
             f"qstat: {job_id} Job has finished, use -x or -H to obtain historical job information",
             FINISHED,
         )
-    shown = {"Job_Name": job["request"]["name"], "job_state": job["state"]}
-    shown |= {name: job[name] for name in ("comment", "run_count") if job[name]}
-    if job["Exit_status"] is not None:
-        shown["Exit_status"] = job["Exit_status"]
-    print(json.dumps({"pbs_server": "pbslab", "Jobs": {job_id: shown}}))
+    jobs = [other for other in pbs.jobs() if other["number"] == job["number"]]
+    shown = {each["id"]: _attributes(pbs, each) for each in (jobs if "-t" in words else [job])}
+    if "json" in words:
+        print(json.dumps({"pbs_server": "pbslab", "Jobs": shown}))
+    elif "-f" in words:
+        for name, attributes in shown.items():
+            print(f"Job Id: {name}")
+            resources = attributes.pop("Resource_List")
+            attributes |= {f"Resource_List.{key}": value for key, value in resources.items()}
+            print(*(f"    {key} = {value}" for key, value in attributes.items()), sep="\n")
+    else:
+        print("Job id  Name  User  Time Use S Queue\n------  ----  ----  -------- - -----")
+        for name, row in shown.items():
+            print(name, row["Job_Name"], "user", 0, row["job_state"], row["queue"])
+
+
+def qselect(pbs: Pbs, words: list[str]) -> None:
+    """qselect [-u USER] [-N NAME] [-s STATES]; it lists an array, but not its subjobs."""
+    wanted = dict(zip(words[::2], words[1::2], strict=True))
+    for job in pbs.jobs():
+        name, state = job["request"]["name"], _state(pbs, job)
+        fits = wanted.get("-N", name) == name and state in wanted.get("-s", "BHQR")
+        if fits and _array_id(job) is None:
+            print(job["id"])
 
 
 def qdel(pbs: Pbs, words: list[str]) -> None:
@@ -64,6 +83,29 @@ def qrerun(pbs: Pbs, words: list[str]) -> None:
     raise Refused(f"qrerun: Unauthorized Request  {words[-1]}", UNAUTHORIZED)
 
 
+def _array_id(job: dict) -> str | None:
+    """Return the id of the array to which a subjob belongs, or None for another job."""
+    array, replaced = re.subn(r"\[\d+\]", "[]", job["id"])
+    return array if replaced else None
+
+
+def _state(pbs: Pbs, job: dict) -> str:
+    """Return the state that qstat shows: X for a finished subjob until its array ends."""
+    array = _array_id(job)
+    return "X" if job["state"] == "F" and array and pbs.job(array)["state"] == "B" else job["state"]
+
+
+def _attributes(pbs: Pbs, job: dict) -> dict:
+    request = job["request"]
+    shown = {"Job_Name": request["name"], "job_state": _state(pbs, job), "queue": request["queue"]}
+    shown |= {name: job[name] for name in ("comment", "run_count") if job[name]}
+    if job["Exit_status"] is not None:
+        shown["Exit_status"] = job["Exit_status"]
+    limit_s = request["walltime_s"]
+    clock = limit_s and f"{limit_s // 3600:02}:{limit_s // 60 % 60:02}:{limit_s % 60:02}"
+    return shown | {"Resource_List": {"walltime": clock} if clock else {}}
+
+
 def _is_file(words: list[str]) -> bool:
     # The last word belongs to an option where the one before it is an option that takes a value.
     return len(words) < 2 or not (words[-2].startswith("-") and len(words[-2]) == 2)
@@ -77,7 +119,7 @@ def _job(pbs: Pbs, job_id: str, command: str) -> dict:
 
 
 if __name__ == "__main__":
-    command = {"qsub": qsub, "qstat": qstat, "qdel": qdel, "qsig": qsig, "qrerun": qrerun}
+    command = {each.__name__: each for each in (qsub, qstat, qselect, qdel, qsig, qrerun)}
     try:
         command[sys.argv[1]](Pbs(Path(os.environ["PBS_FAKE"])), sys.argv[2:])
     except Refused as refused:

@@ -17,7 +17,7 @@ from typing import Any
 
 from pbs_fake.request import Refused, Request
 
-COMMANDS = ("qsub", "qstat", "qdel", "qsig", "qrerun")
+COMMANDS = ("qsub", "qstat", "qselect", "qdel", "qsig", "qrerun")
 WALLTIME_EXCEEDED = -29
 Record = dict[str, Any]
 
@@ -141,6 +141,7 @@ class Pbs:
             if indices is None:
                 self._run(job["id"], None)
             else:
+                self._set(job["id"], state="B")
                 for index in indices:
                     self._run(job["id"], index)
                 self._set(job["id"], state="F", Exit_status=0)
@@ -160,6 +161,10 @@ class Pbs:
             self._set(job_id, deleted=True)
         else:
             self._set(job_id, state="F", Exit_status=271)
+
+    def preempt(self, job_id: str) -> None:
+        """End a running job as qdel does and queue it again, like an operator's qrerun."""
+        self._set(self.full(job_id), deleted=True, rerun=True)
 
     def _impossible(self, request: Request) -> str:
         free = [dict(node) for node in self.settings["nodes"]]
@@ -207,7 +212,7 @@ class Pbs:
             "PBS_QUEUE": request["queue"],
             "TMPDIR": str(work),
             "NCPUS": cores,
-            "OMP_NUM_THREADS": cores,
+            "OMP_NUM_THREADS": request["chunks"][0][1].get("ompthreads", cores),
             **self.settings["variables"],
             **request["variables"],
         }
@@ -221,7 +226,7 @@ class Pbs:
             text = shlex.join(["env", "-i", "-C", variables["HOME"], *pairs, *command])
             command = [*shlex.split(self.settings["agent"]), hosts[0], text]
         output = self._output(request["output"], job["directory"], task, request["name"])
-        with output.open("wb") as stream:
+        with output.open("ab") as stream:
             process = subprocess.Popen(
                 command,
                 env=os.environ if self.settings["agent"] else variables,
@@ -231,11 +236,13 @@ class Pbs:
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
-            self._set(
-                task, state="R", session=process.pid, output=str(output), run_count=1, never=False
-            )
+            self._set(task, session=process.pid, output=str(output), never=False)
+            self._set(task, state="R", run_count=job["run_count"] + 1)
             status = self._watch(task, process, request["walltime_s"])
-        self._set(task, state="F", Exit_status=status)
+        if self.job(task).get("rerun"):
+            self._set(task, state="Q", deleted=False, rerun=False)
+        else:
+            self._set(task, state="F", Exit_status=status)
 
     def _watch(self, task: str, process: subprocess.Popen[bytes], limit_s: float | None) -> int:
         begin = time.monotonic()

@@ -5,15 +5,18 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
+import time
 from pathlib import Path
 
 import pytest
-from job_fakes import Fakes
+from job_fakes import LAUNCHER, Fakes
 from pbs_fake import Pbs
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.launch.job import Program
 from hpctrain.runs.folder import RunFolder
+from hpctrain.runs.schedulers.scheduler import InQueue
 from hpctrain.runs.schedulers.table import SCHEDULERS
 from tests.isolation import system_path
 
@@ -135,6 +138,19 @@ def test_qdel_ends_the_chain(pbs, fakes, submit):
     assert statuses(pbs) == [271]
 
 
+def test_ranks_that_outlive_the_time_limit_do_not_break_the_chain(pbs, fakes, submit):
+    fakes.add("mpirun", LAUNCHER.replace("\n", "\ntrap '' TERM\n", 1))
+    fakes.plan("file", 0)
+    submit()
+    pbs.delete("0")
+    script = Path("runs/digits.job/job-001.sh")
+    script.write_text(script.read_text().replace("limit_s=3600", "limit_s=1"))
+    command("qsub", "-l", "walltime=00:00:01", str(script))
+    pbs.settings["kill_delay_s"] = 10  # the default of PBS
+    pbs.drain()
+    assert statuses(pbs)[1:] == [-29, 0]
+
+
 def test_each_task_of_an_array_continues_by_itself(pbs, fakes, submit):
     fakes.plan(0, 75, 0, 0)
     submit("--seeds", "3,5,9")
@@ -144,6 +160,40 @@ def test_each_task_of_an_array_continues_by_itself(pbs, fakes, submit):
     tasks = {job["id"]: job["Exit_status"] for job in pbs.jobs() if "[]" not in job["id"]}
     assert tasks == {"0[0].pbslab": 0, "0[1].pbslab": 75, "0[2].pbslab": 0, "1[1].pbslab": 0}
     assert Path("runs/digits-seed-5").is_dir()
+
+
+def test_an_array_that_has_begun_is_running_and_its_finished_subjob_is_not_queued(pbs):
+    script = 'if [ "$PBS_ARRAY_INDEX" = 1 ]; then touch ~/second; exec sleep 30; fi\n'
+    command("qsub", "-N", "seeds", "-J", "0-1", text=script)
+    server = threading.Thread(target=pbs.drain)
+    server.start()
+    try:
+        while server.is_alive() and not Path(pbs.settings["home"], "second").exists():
+            time.sleep(0.02)
+        scheduler = SCHEDULERS["pbs"]
+        assert scheduler.state("seeds", "") == "running"
+        assert scheduler.mine() == [InQueue("0[1].pbslab", "seeds", "running")]
+        assert scheduler.queued("0[0].pbslab") == ""
+    finally:
+        pbs.delete("0[1]")
+        server.join()
+
+
+@pytest.mark.parametrize(
+    ("variable", "in_file", "expected"),
+    [("", "", "ssh"), ("", "oarsh -q", "oarsh -q"), ("rsh", "oarsh", "rsh")],
+)
+def test_the_remote_shell_of_mpirun_runs_with_sigterm_blocked(
+    variable, in_file, expected, pbs, fakes, submit
+):
+    settings = Path(pbs.settings["home"], ".openmpi/mca-params.conf")
+    settings.parent.mkdir()
+    settings.write_text(f"# plm_rsh_agent = old\n{in_file and f'plm_rsh_agent = {in_file}'}\n")
+    fakes.plan(0)
+    submit(*([f"--env=OMPI_MCA_plm_rsh_agent={variable}"] if variable else ()))
+    pbs.drain()
+    for name in ("OMPI_MCA_plm_rsh_agent", "PRTE_MCA_plm_ssh_agent"):
+        assert fakes.environment()[name] == f"env --block-signal=TERM {expected}"
 
 
 def test_a_job_that_cannot_run_for_now_waits(pbs, submit):

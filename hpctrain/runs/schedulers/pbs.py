@@ -21,6 +21,8 @@ _NEVER = "Can Never Run"
 _COMMENT_AFTER_S = 3.0
 """The server writes its remark when the scheduler has looked at the job."""
 _MOST_ROWS = 40
+_ARRAY_BEGUN, _SUBJOB_FINISHED = "B", "X"
+"""States that only job arrays have. A finished subjob stays in the queue until its array ends."""
 
 
 class Pbs:
@@ -38,7 +40,7 @@ class Pbs:
     def doubt(self, job_id: str, cluster: str) -> str | None:
         """The job stays: PBS says so also while nodes are down or a queue is closed for the day."""
         time.sleep(_COMMENT_AFTER_S)
-        said = " ".join(str(job.get("comment", "")) for job in _jobs(job_id)).strip()
+        said = " ".join(str(job.get("comment", "")) for job in _jobs(job_id).values()).strip()
         if _NEVER not in said:
             return None
         return (
@@ -50,29 +52,37 @@ class Pbs:
     def queued(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         jobs = [job_id] if job_id else glance("qselect", *_mine(name))
         lines = jobs and glance("qstat", jobs[-1])
-        return None if lines is None else "".join(lines[-1:])
+        if lines is None:
+            return None
+        line = "".join(lines[-1:])  # id, name, user, time, state, queue
+        return "" if line.split()[-2:-1] == [_SUBJOB_FINISHED] else line
 
     def state(self, name: str, cluster: str) -> Queued | None:
         if not answer("qselect", *_mine(name)).strip():
             return None
-        return "running" if answer("qselect", *_mine(name), "-s", "RE").strip() else "waiting"
+        running = answer("qselect", *_mine(name), "-s", f"RE{_ARRAY_BEGUN}")
+        return "running" if running.strip() else "waiting"
 
     def mine(self) -> list[InQueue]:
-        ids = glance("qselect", "-u", getpass.getuser())
-        told = [(job_id, job) for job_id in ids or () for job in _jobs(job_id)]
+        jobs: dict[str, dict[str, Any]] = {}
+        for job_id in glance("qselect", "-u", getpass.getuser()) or ():
+            entry = _jobs(job_id)
+            begun = any(job.get("job_state") == _ARRAY_BEGUN for job in entry.values())
+            jobs |= _jobs(job_id, "-t") if begun else entry
         return [
             InQueue(
                 job_id,
                 str(job.get("Job_Name", "")),
                 "running" if job.get("job_state") in ("R", "E") else "waiting",
             )
-            for job_id, job in told
+            for job_id, job in jobs.items()
+            if job.get("job_state") not in (_ARRAY_BEGUN, _SUBJOB_FINISHED)
         ]
 
     def waiting(self, name: str, cluster: str) -> list[Waiting]:
         found = []
         for job_id in glance("qselect", *_mine(name), "-s", "HQW") or ():
-            for job in _jobs(job_id):
+            for job in _jobs(job_id).values():
                 words = str(job.get("Submit_arguments", "")).split()
                 folder = dict(job.get("Variable_List", {})).get("PBS_O_WORKDIR")
                 if words and folder:
@@ -114,13 +124,16 @@ def _mine(name: str) -> tuple[str, ...]:
     return ("-u", getpass.getuser(), "-N", name)
 
 
-def _jobs(job_id: str) -> list[dict[str, Any]]:
-    """What the server knows of a job; nothing where it ended already, or this PBS has no JSON."""
+def _jobs(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
+    """Return the attributes of a job by its id, with the option -t also those of its subjobs.
+
+    The result is empty if the job has ended, or if this PBS has no JSON.
+    """
     try:
-        told = json.loads("".join(glance("qstat", "-f", "-F", "json", job_id) or ()))
-        return [dict(job) for job in told["Jobs"].values()]
+        listed = json.loads("".join(glance("qstat", *options, "-f", "-F", "json", job_id) or ()))
+        return {name: dict(job) for name, job in listed["Jobs"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
-        return []
+        return {}
 
 
 def _widest_array() -> int:
