@@ -52,7 +52,8 @@ def test_the_examples_are_what_submit_prints(name):
 
 
 def test_there_are_no_other_examples():
-    assert {path.name for path in (ROOT / "jobs").glob("*.sh")} == {*SHOWN}
+    by_hand = {"minimal-slurm.sh", "minimal-pbs.sh"}
+    assert {path.name for path in (ROOT / "jobs").glob("*.sh")} == {*SHOWN, *by_hand}
     assert {path.name for path in (ROOT / "tests/golden/jobs").iterdir()} == {*COMMANDS} - {*SHOWN}
 
 
