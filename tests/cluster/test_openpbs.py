@@ -1,0 +1,149 @@
+"""PBS jobs on a real OpenPBS with two nodes; skipped unless PBS_EXEC names an installation."""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.cluster import Cluster, missing
+from tests.cluster.openpbs import UID, OpenPbs
+from tests.cluster.site import Site, last_step, status
+from tests.cluster.test_minimal_scripts import PBS_SCRIPT, prepare
+from tests.recorded import losses
+
+pytestmark = pytest.mark.timeout(400)
+SLOW_S = 1.5
+"""Of a step: longer than mpirun lets the ranks live after SIGTERM."""
+
+
+@pytest.fixture(scope="module")
+def home() -> Iterator[Path]:
+    """A shared folder that the user can enter, unlike those of pytest."""
+    with tempfile.TemporaryDirectory(prefix="openpbs.", dir="/tmp") as folder:
+        os.chown(folder, UID, UID)
+        yield Path(folder)
+
+
+@pytest.fixture(scope="module")
+def pbs(request: pytest.FixtureRequest) -> Iterator[OpenPbs]:
+    if reason := OpenPbs.missing() or missing():
+        pytest.skip(reason)
+    with Cluster.up(2, "none", shared=[request.getfixturevalue("home")], measure=False) as cluster:
+        yield OpenPbs(cluster)
+
+
+@pytest.fixture
+def site(pbs: OpenPbs, home: Path) -> Iterator[Site]:
+    folder = Path(tempfile.mkdtemp(dir=home))
+    os.chown(folder, UID, UID)
+    yield Site(folder, None)
+    if left := pbs.call("qselect").split():
+        pbs.call("qdel", *left)
+        pbs.drain()
+
+
+def submit(pbs: OpenPbs, site: Site, config: str, *options: str) -> str:
+    """Run `hpctrain submit` for two nodes; return the job's id."""
+    variables = [f"--env={name}={value}" for name, value in site.environment.items()]
+    words = ["hpctrain", "submit", config, "--scheduler=pbs", "--nodes=2", *variables, *options]
+    return re.findall(r"^job +(\S+)", pbs.call(*words, cwd=site.folder), re.MULTILINE)[0]
+
+
+def logs(folder: Path, pattern: str = "runs/job.job/*.OU") -> str:
+    paths = sorted(folder.glob(pattern), key=lambda path: path.stat().st_mtime)
+    return "".join(path.read_text() for path in paths)
+
+
+def train_on(pbs: OpenPbs, run: Path, attempt: int = 1) -> None:
+    """Wait until an attempt has taken a step."""
+    pbs.until(lambda: last_step(run) and status(run)["attempt"] >= attempt, f"attempt {attempt}")
+    begun_at = last_step(run)
+    pbs.until(lambda: last_step(run) > begun_at, "another step")
+
+
+def preempt(pbs: OpenPbs, site: Site) -> None:
+    words = ["qsub", "-q", "urgent", "-l", "select=2:ncpus=4", "--", "/bin/true"]
+    pbs.call(*words, cwd=site.folder)
+
+
+def assert_stops(log: str, *reasons: str) -> None:
+    """Assert why the attempts stopped, and that each began where the one before had stopped."""
+    stops = re.findall(r"stopped after step (\d+) by (SIGTERM|the deadline|the STOP file)", log)
+    assert tuple(reason for _, reason in stops) == reasons, log
+    assert re.findall(r"continues after step (\d+)", log) == [step for step, _ in stops[:-1]], log
+
+
+def test_a_job_at_its_time_limit_is_continued_with_the_same_losses(
+    pbs: OpenPbs, site: Site
+) -> None:
+    job = submit(pbs, site, site.config(110, 0.5), "--time=1m")
+    submit(pbs, site, site.config(110), "--name=whole")
+    pbs.drain()
+    run, log = site.folder / "runs/job", logs(site.folder)
+    assert pbs.jobs()[job]["Exit_status"] == 75, log
+    assert "2 ranks on 2 nodes (1+1)" in log
+    assert (status(run)["state"], last_step(run)) == ("complete", 110), log
+    assert losses(run) == losses(site.folder / "runs/whole")
+
+
+def test_a_job_that_is_killed_at_its_time_limit_is_continued(pbs: OpenPbs, site: Site) -> None:
+    job = submit(pbs, site, site.config(3, 1000), "--time=1m")
+    pbs.until(lambda: pbs.jobs()[job]["job_state"] == "F", "the end of the first job", 240)
+    assert pbs.jobs()[job]["Exit_status"] == -29
+    assert len(pbs.call("qselect").split()) == 1, logs(site.folder)
+
+
+def test_a_preemption_and_qrerun_save_and_continue_and_qdel_saves_and_ends(
+    pbs: OpenPbs, site: Site
+) -> None:
+    run = site.folder / "runs/job"
+    job = submit(pbs, site, site.config(1000, SLOW_S))
+    train_on(pbs, run)
+    preempt(pbs, site)
+    train_on(pbs, run, 2)
+    pbs.manage("qrerun", job)
+    train_on(pbs, run, 3)
+    pbs.call("qdel", job)
+    pbs.drain(60)
+    assert_stops(logs(site.folder), "SIGTERM", "SIGTERM", "SIGTERM")
+    assert (status(run)["state"], status(run)["step"]) == ("stopped", last_step(run))
+    assert (pbs.jobs()[job]["run_count"], pbs.jobs()[job]["Exit_status"]) == (3, 271)
+
+
+def test_each_subjob_of_an_array_is_stopped_or_continues_by_itself(
+    pbs: OpenPbs, site: Site
+) -> None:
+    array = submit(pbs, site, site.config(110, 0.5), "--time=1m", "--seeds=1-2")
+    first, second = (site.folder / f"runs/job-seed-{seed}" for seed in (1, 2))
+    train_on(pbs, first)
+    pbs.call("hpctrain", "stop", str(first))
+    subjob = array.replace("[]", "[0]")
+    pbs.until(lambda: pbs.jobs()[subjob]["job_state"] in "XF", "the end of the first subjob")
+    assert "stopped after step" in pbs.call("hpctrain", "logs", str(first))
+    pbs.drain()
+    assert [status(run)["state"] for run in (first, second)] == ["stopped", "complete"]
+    assert status(first)["attempt"] == 1 < status(second)["attempt"]
+
+
+def test_a_waiting_job_is_shown_and_cancelled(pbs: OpenPbs, site: Site) -> None:
+    job = submit(pbs, site, site.config(5), "--nodes=3")
+    for command in ("status", "logs"):
+        assert f"queue: {job} job" in pbs.call("hpctrain", command, "runs/job", cwd=site.folder)
+    assert "is cancelled" in pbs.call("hpctrain", "stop", "runs/job", cwd=site.folder)
+    assert not pbs.call("qselect").strip()
+
+
+def test_the_minimal_script_continues_until_it_is_deleted(pbs: OpenPbs, site: Site) -> None:
+    run = prepare(site, 1000, SLOW_S)
+    pbs.call("qsub", "-l", "walltime=00:00:40", PBS_SCRIPT, cwd=site.folder)
+    train_on(pbs, run)
+    preempt(pbs, site)
+    train_on(pbs, run, 3)
+    pbs.call("qdel", status(run)["job_id"])
+    pbs.drain(60)
+    assert_stops(logs(site.folder, "my.o*"), "SIGTERM", "the deadline", "SIGTERM")
