@@ -12,7 +12,8 @@ from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.recording.lines import parse
 from hpctrain.runs.recording.metrics import checked
 from hpctrain.runs.schedulers.ask import glance
-from hpctrain.runs.schedulers.table import here
+from hpctrain.runs.schedulers.scheduler import Scheduler
+from hpctrain.runs.schedulers.table import SCHEDULERS, here
 from hpctrain.runs.status import Status, is_running, read_status
 
 _BARS = "▁▂▃▄▅▆▇█"
@@ -79,7 +80,7 @@ def stop(run: Path) -> str:
         UsageError: there is nothing to stop, or it cannot be told whether a waiting job is this
             run's; names the command that cancels that.
     """
-    scheduler, cluster, name = here(), _cluster_of(run), job_name(run)
+    (scheduler, cluster), name = _scheduler_of(run), job_name(run)
     gone = []
     if scheduler and name:
         jobs = [job for job in scheduler.waiting(name, cluster) if job.trains(run)]
@@ -132,22 +133,23 @@ def _job_folder(run: Path) -> Path | None:
     return max(fitting, key=lambda path: len(path.stem), default=None)
 
 
-def _cluster_of(run: Path) -> str:
-    """That of the run's newest job script."""
+def _scheduler_of(run: Path) -> tuple[Scheduler | None, str]:
+    """Return the scheduler and the cluster of the run's newest job script, else this machine's."""
     folder = _job_folder(run)
     scripts = sorted(folder.glob("job-*.sh")) if folder else []
-    found = here()
     try:
-        lines = scripts[-1].read_text(errors="replace").splitlines() if scripts and found else []
+        lines = scripts[-1].read_text(errors="replace").splitlines() if scripts else []
     except OSError:  # a colleague's, who may have put passwords into it
-        return ""
+        lines = []
     directives = "\n".join(line for line in lines if line.startswith(("#SBATCH", "#PBS")))
-    return found.cluster(directives) if found else ""
+    # A login node may have the commands of both; `here` then prefers SLURM.
+    scheduler = SCHEDULERS["pbs"] if directives.startswith("#PBS") else here()
+    return scheduler, scheduler.cluster(directives) if scheduler else ""
 
 
 def _queued(run: Path, found: Status | None) -> str | None:
     """What the scheduler says of the job that trains a run or will; see `Scheduler.queued`."""
-    scheduler, cluster, name = here(), _cluster_of(run), job_name(run)
+    (scheduler, cluster), name = _scheduler_of(run), job_name(run)
     if not scheduler:
         return None
     job_id = found.job_id if found else None

@@ -187,6 +187,16 @@ def test_stop_leaves_a_job_alone_that_may_train_another_run(run, monkeypatch):
     assert not Path("cancelled").exists()
 
 
+def test_a_pbs_job_is_found_where_slurm_is_installed_too(run, monkeypatch):
+    monkeypatch.chdir(run())
+    Path("runs/fit.job").mkdir(parents=True)
+    Path("runs/fit.job/job-001.sh").write_text("#!/bin/bash\n#PBS -N fit\n")
+    scheduler(Path(), "squeue", "exit 1")
+    scheduler(Path(), "qselect", "echo 5.s")
+    scheduler(Path(), "qstat", "echo 5.s fit me 0 Q workq")
+    assert "queue: 5.s fit me 0 Q workq" in watch.frame(Path("runs/fit"))[0]
+
+
 def test_stop_cancels_under_pbs_too(run, monkeypatch):
     monkeypatch.chdir(run())
     Path("runs/fit.job").mkdir(parents=True)
