@@ -9,6 +9,7 @@ from pydantic import AfterValidator, Field, ValidationInfo, model_validator
 from hpctrain.batch import BatchConfig, Fixed
 from hpctrain.batch.lr import LrConfig
 from hpctrain.data import DataConfig
+from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, ExchangeConfig
 from hpctrain.models import ModelConfig
 from hpctrain.optimiser import OptimiserConfig, Sgd
@@ -17,6 +18,7 @@ from hpctrain.runs.naming import name_for
 from hpctrain.runs.table import CheckpointConfig, RecordConfig
 from hpctrain.sync import Average, SyncConfig
 from hpctrain.table import Evaluate, Table, TopologyConfig, Train, WatchdogConfig
+from hpctrain.transport.levels import require_valid_groups
 
 OF_A_RUN = "of a run"
 """In the validation's context: whether a run has begun with these settings, and keeps its rules."""
@@ -123,7 +125,31 @@ class Run(Table):
             exact=self.leaves_mean and self.exchange.scope == "world",
             own_pace=self.own_pace,
         )
+        if not (info.context or {}).get(OF_A_RUN):
+            self._require_startable()
         return self
+
+    @property
+    def scopes(self) -> set[str]:
+        """The scopes that the exchange and the [[sync]] rules name. Local."""
+        return {self.exchange.scope, *(rule.scope for rule in self.sync)}
+
+    def _require_startable(self) -> None:
+        """Refuse what a start would refuse later, after the wait in the queue."""
+        for rule in self.sync:
+            rule.require_dtype(self.train.dtype)
+        if self.own_pace and (self.needs_noise or self.batch.measure == "on"):
+            key = 'lr.kind = "adascale"' if self.needs_noise else 'batch.measure = "on"'
+            raise ValueError(
+                f"{key} compares the gradients that all ranks take at the same step, and a "
+                "[[sync]] rule lets them go at their own pace: drop the key, or set the rule's "
+                "unit to steps and asynchronous to false"
+            )
+        if "group" in self.scopes:
+            try:
+                require_valid_groups(self.topology.groups)
+            except UsageError as error:
+                raise ValueError(f"topology.groups: {error}") from None
 
     def _require_right_rules(self) -> None:
         """Refuse [[sync]] rules that would not do what they say."""

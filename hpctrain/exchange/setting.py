@@ -23,7 +23,7 @@ class ExchangeContext:
     comm: Communicator
     """The ranks that take part; an exchange works on splits of it."""
     make_reducer: Callable[..., DenseReducer | None]
-    """(dense_backend, wire_dtype, one name per bucket, scatter=...) -> what sums buckets;
+    """(dense_backend, wire_dtype, one name per bucket, scatter=..., comm=...) -> what sums buckets;
     collective, as `make_reducer` in `transport/dense_reducer.py`."""
     optimiser: OptimiserConfig | None = None
     """The update rule that follows, or that an exchange which gives updates applies itself; None

@@ -6,15 +6,19 @@ A table loads no torch. It imports what it builds when it builds it; what that d
 from __future__ import annotations
 
 import math
+import re
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, get_args
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
+from pydantic_core import PydanticKnownError
 
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.table import Kinds, Method, Table, Train
 
 if TYPE_CHECKING:
+    from collections.abc import Hashable, Sequence
+
     import torch
 
     from hpctrain.compress.message import Coding
@@ -28,6 +32,17 @@ if TYPE_CHECKING:
 
 FIRST_STAGE = 0.25
 """Density of the first stage of warm-up, and what each stage's is of the one before."""
+
+_Level = Literal["world", "switch", "group", "node", "numa"]
+_SIZE = r"^size:[1-9]\d{0,8}$"
+
+
+def _known_scope(given: object) -> object:
+    """Return a valid `scope`, and refuse others with one list of both of its forms. Local."""
+    if given in get_args(_Level) or (isinstance(given, str) and re.fullmatch(_SIZE, given)):
+        return given
+    expected = ", ".join([*get_args(_Level), "size:N"])
+    raise PydanticKnownError("literal_error", {"expected": expected})
 
 
 class ExchangeSettings(Method):
@@ -45,6 +60,15 @@ class ExchangeSettings(Method):
     def steps_late(self) -> int:
         """Steps between taking a gradient and applying it."""
         return 0
+
+    def horovod_groups(
+        self, replica_of: Sequence[int], node_of: Sequence[int]
+    ) -> Sequence[Hashable]:
+        """Return a label per rank, equal for the ranks that sum together through Horovod. Local.
+
+        The result is empty unless the table asks for Horovod by name.
+        """
+        return ()
 
     def comes_last(self, shape: torch.Size) -> bool:
         """Whether a parameter of this shape stands behind the others in the flat vector. Local."""
@@ -65,10 +89,12 @@ class ExchangeSettings(Method):
 class Scoped(ExchangeSettings):
     """Keys of every [exchange] table that exchanges something."""
 
-    scope: Literal["world", "switch", "group", "node", "numa"] = "world"
+    scope: Annotated[
+        _Level | Annotated[str, Field(pattern=_SIZE)], BeforeValidator(_known_scope)
+    ] = "world"
     """Over which ranks gradients are summed: all, those at one switch, those of a group of
-    [topology], those of a node, or of a NUMA domain. Narrower than world, [[sync]] rules
-    reconcile the rest."""
+    [topology], those of a node or of a NUMA domain, or "size:N" for N consecutive ranks. Narrower
+    than world, [[sync]] rules reconcile the rest."""
 
 
 class ExchangeTable(Scoped):
@@ -98,8 +124,8 @@ class Dense(ExchangeTable):
     """Sum the whole gradient over all ranks at every step."""
     dense_backend: Literal["auto", "horovod", "mpi", "nccl"] = "auto"
     """What carries the buckets: Horovod's background thread, mpi4py, or NCCL between GPUs; auto
-    takes NCCL where every rank has a GPU of its own, else Horovod where it is installed, else
-    MPI."""
+    takes NCCL where every rank has a GPU of its own, else Horovod where it is installed and the
+    sum is over all ranks, else MPI. Named, Horovod works with every scope."""
     wire_dtype: Literal["native", "float32", "float16", "bfloat16", "int4", "auto"] = "native"
     """Number format on the network; native is the gradient's own (float32, or float64 with
     train.dtype = "float64"). Half formats halve the bytes and round once in each direction. int4
@@ -119,6 +145,13 @@ class Dense(ExchangeTable):
     def wire_bits(self) -> tuple[int, ...]:
         """Bits per entry where what rounding loses is kept: one number, or what to choose from."""
         return {"int4": (4,), "auto": (16, 4)}.get(self.wire_dtype, ())
+
+    def horovod_groups(
+        self, replica_of: Sequence[int], node_of: Sequence[int]
+    ) -> Sequence[Hashable]:
+        """Return the replicas, unless the format is bfloat16, which Horovod lacks. Local."""
+        named = self.dense_backend == "horovod" and self.wire_dtype != "bfloat16"
+        return replica_of if named else ()
 
     @model_validator(mode="after")
     def _bucket_holds_something(self) -> Dense:
@@ -144,11 +177,6 @@ class Dense(ExchangeTable):
             raise ValueError(
                 f'exchange.wire_dtype = "{self.wire_dtype}" travels over NCCL or MPI; got '
                 'dense_backend = "horovod": use "auto"'
-            )
-        if self.dense_backend == "horovod" and self.scope != "world":
-            raise ValueError(
-                f'exchange.scope = "{self.scope}" sums over some of the ranks and Horovod over all '
-                'of them; set exchange.dense_backend = "mpi"'
             )
         if self.dense_backend == "horovod" and optimiser.sharded:
             raise ValueError(
@@ -234,6 +262,9 @@ class TopkSettings(Scoped):
     hierarchy: bool = True
     """Sum over the ranks of a node first; false, and for gradients on GPUs: every rank sends its
     own entries."""
+    dense_backend: Literal["auto", "horovod", "mpi"] = "auto"
+    """What sums over the ranks of a node: MPI's shared memory (mpi, which auto takes), or Horovod's
+    all-reduce. Horovod needs `hierarchy` and gradients on CPUs."""
     xi_every: int = Field(default=0, ge=0)
     """Measure the convergence assumption of Alistarh et al. every so many steps; 0 = never."""
     kernel: Literal["auto", "numpy", "numba"] = "auto"
@@ -256,7 +287,31 @@ class TopkSettings(Scoped):
                 f'values = "{self.values}" rounds, and without feedback the error is lost; set '
                 'values = "float32" or feedback = true'
             )
+        if self.dense_backend == "horovod" and not self.hierarchy:
+            raise ValueError(
+                'dense_backend = "horovod" sums over the ranks of a node, and with hierarchy = '
+                "false there is no such sum; drop one of the two"
+            )
         return self
+
+    def horovod_groups(
+        self, replica_of: Sequence[int], node_of: Sequence[int]
+    ) -> Sequence[Hashable]:
+        """Return the part of each replica on each node. Local."""
+        named = self.dense_backend == "horovod"
+        return list(zip(replica_of, node_of, strict=True)) if named else ()
+
+    def require_host(self, *, on_host: bool) -> None:
+        """Refuse Horovod for gradients on GPUs, where every rank sends its own entries. Local.
+
+        Raises:
+            ValueError: with what is allowed.
+        """
+        if self.dense_backend == "horovod" and not on_host:
+            raise ValueError(
+                'exchange.dense_backend = "horovod" sums over the ranks of a node before top-k, '
+                'and on GPUs every rank sends its own entries; drop it, or set train.device = "cpu"'
+            )
 
     @property
     def sends_all(self) -> bool:
@@ -283,6 +338,7 @@ class TopkSettings(Scoped):
                 f"this exchange sends float32 gradients, but train.dtype = "
                 f'"{train.dtype}"; use "float32", or exchange.kind = "dense"'
             )
+        self.require_host(on_host=train.device != "cuda")
         if self.gives == "gradient":
             return
         if not isinstance(optimiser, Sgd | AdamW):
@@ -382,6 +438,8 @@ class Auto(TopkSettings):
     def _choosing_bits(self, optimiser: str) -> Dense:
         given = self.model_dump(exclude_defaults=True)
         changed = given.keys() - {"kind", "scope", "bucket_mib"}
+        if self.dense_backend == "mpi":
+            changed -= {"dense_backend"}
         if changed:
             raise ValueError(
                 f'with {optimiser} exchange.kind = "auto" chooses in how many bits dense sums '

@@ -39,10 +39,10 @@ from torch import Tensor
 
 from hpctrain.compress.few_bits import FourBits
 from hpctrain.compress.sums import allreduce
-from hpctrain.errors import ConfigError, NonFinite
+from hpctrain.errors import NonFinite
 from hpctrain.models import norms
 from hpctrain.state import Counter, Placed, State
-from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo
+from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, require_dtype
 from hpctrain.sync.table import Average
 from hpctrain.transport.communicator import Communicator
 
@@ -67,11 +67,7 @@ class AverageRule(PeriodicRule):
         params_P = context.payload.pack()[: context.payload.n_params]
         self._few_bits: FourBits | None = None
         if config.wire_dtype == "int4":
-            if params_P.dtype != torch.float32:
-                raise ConfigError(
-                    f'[[sync]] wire_dtype = "int4" sends float32 movements and the model is '
-                    f'{params_P.dtype}; set train.dtype = "float32", or wire_dtype = "native"'
-                )
+            require_dtype(config, params_P)
             self._few_bits = FourBits(len(params_P) if self.members.size > 1 else 0)
         kept = config.outer or config.adapt == "diversity" or self._few_bits
         self._start_P = params_P.clone() if kept else None

@@ -42,13 +42,14 @@ class ReplicaGroup:
             group.
         everyone: Whether all ranks are in this group.
         part: What of a vector this rank carries; nothing without a place.
+        group_of: As given.
         layout: Every rank's replica and group, which a checkpoint keeps.
     """
 
     def __init__(
         self, comm: Communicator, replica_of: Sequence[int], group_of: Sequence[int], n: int
     ) -> None:
-        me = comm.rank
+        me, self.group_of = comm.rank, tuple(group_of)
         self.layout = " ".join(f"{r}/{g}" for r, g in zip(replica_of, group_of, strict=True))
         mine = [rank for rank in range(comm.size) if group_of[rank] == group_of[me]]
         self.everyone = len(mine) == comm.size

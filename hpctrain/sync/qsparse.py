@@ -26,9 +26,9 @@ from torch import Tensor
 
 from hpctrain.compress.message import Coding, Header, Slot
 from hpctrain.compress.select import NOTHING, Selector
-from hpctrain.errors import ConfigError, NonFinite
+from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
-from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo
+from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, require_dtype
 from hpctrain.sync.table import Qsparse
 
 
@@ -39,11 +39,7 @@ class QsparseRule(PeriodicRule):
         super().__init__(config, context)
         self._context = context
         params_P = context.payload.pack()[: context.payload.n_params]
-        if params_P.dtype != torch.float32:
-            raise ConfigError(
-                f'[[sync]] kind = "qsparse" sends float32 movements and the model is '
-                f'{params_P.dtype}; set train.dtype = "float32"'
-            )
+        require_dtype(config, params_P)
         self._centre_P = params_P.clone()
         self._memory_P = torch.zeros_like(params_P)
         self._part = slice(*context.members.part.indices(context.payload.n_params)[:2])

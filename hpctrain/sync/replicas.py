@@ -8,11 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
-from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.topology import Topology
+
+if TYPE_CHECKING:
+    from hpctrain.transport.communicator import Communicator  # which loads NumPy
 
 
 @dataclass(frozen=True)
@@ -100,7 +103,7 @@ def require_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: str) 
             raise ConfigError(
                 f'a [[sync]] rule with scope = "{scope}" would cut a replica: ranks {first} and '
                 f"{rank} hold equal parameters and are in different groups. Use a wider scope, or "
-                "a narrower exchange.scope"
+                'a narrower exchange.scope, such as "size:2"'
             )
 
 
@@ -131,6 +134,23 @@ def require_joined(of_rank: Sequence[int], groups: Iterable[Sequence[int]]) -> N
 
 Scopes = Callable[[str], tuple[int, ...]]
 """Scope -> (rank -> group number)."""
+
+
+def rule_groups(
+    names: Iterable[str], scopes: Scopes, topology: Topology, of_rank: Sequence[int]
+) -> list[tuple[int, ...]]:
+    """Return each rank's group number under each rule, given the rules' scopes. Local.
+
+    Raises:
+        ConfigError: a scope cuts a replica, or some replicas never meet.
+    """
+    groups = []
+    for name in names:
+        group_of = cross_groups(topology, of_rank) if name == "cross" else scopes(name)
+        require_nested(of_rank, group_of, name)
+        groups.append(group_of)
+    require_joined(of_rank, groups)
+    return groups
 
 
 def cross_groups(topology: Topology, of_rank: Sequence[int]) -> tuple[int, ...]:

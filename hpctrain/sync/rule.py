@@ -8,6 +8,7 @@ from typing import Literal, Protocol
 
 from torch import Tensor
 
+from hpctrain.errors import ConfigError
 from hpctrain.state import State
 from hpctrain.sync.members import ReplicaGroup
 from hpctrain.sync.payload import TravellingVector
@@ -58,6 +59,18 @@ class RuleContext:
 
 Ground = RuleContext
 """The name that release 0.1.0 documented."""
+
+
+def require_dtype(config: RuleTable, params_P: Tensor) -> None:
+    """Refuse parameters that the rule cannot send, where no [train] table describes them. Local.
+
+    Raises:
+        ConfigError: with what is allowed.
+    """
+    try:
+        config.require_dtype(str(params_P.dtype).removeprefix("torch."))
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
 
 
 class Rule(Protocol):

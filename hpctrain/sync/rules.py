@@ -37,6 +37,11 @@ class Rules:
         return [running.name for running in self._running]
 
     @property
+    def groups(self) -> list[tuple[int, ...]]:
+        """Each rank's group number under each rule. Local."""
+        return [running.rule.members.group_of for running in self._running]
+
+    @property
     def leader(self) -> int | None:
         """The replica that leads all, where the last rule is a leader's. Local."""
         if not self._running or not self._running[-1].rule.members.everyone:

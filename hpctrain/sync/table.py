@@ -96,6 +96,25 @@ class RuleTable(Method):
         """What is wrong with this rule where data are dealt out so, "" where nothing is. Local."""
         return ""
 
+    def require_dtype(self, dtype: str) -> None:
+        """Refuse a `train.dtype` that this rule cannot send. Local.
+
+        Raises:
+            ValueError: with what is allowed.
+        """
+
+    def require_replicas(self, count: int) -> None:
+        """Refuse a number of replicas in a group that this rule cannot take. Local.
+
+        Raises:
+            ConfigError: with what is allowed.
+        """
+
+    def describe(self) -> str:
+        """Return what the start line says of this rule. Local."""
+        when = "by schedule" if self.schedule else f"every {self.every} {self.unit}"
+        return f"{self.kind} over {self.scope} {when}"
+
     def period(self, epoch: float) -> int:
         """How long from one meeting to the next at that epoch. Local."""
         passed = [int(every) for start, every in self.schedule if start <= epoch]
@@ -140,6 +159,14 @@ class Average(RuleTable):
     def reads_gradient_norm(self) -> bool:
         """Whether the rule may call `RuleContext.gradient_norm`. Local."""
         return self.weights == "inverse_gradient_norm" or super().reads_gradient_norm
+
+    def require_dtype(self, dtype: str) -> None:
+        """Refuse 4 bits for any model but a float32 one. Local."""
+        if self.wire_dtype == "int4" and dtype != "float32":
+            raise ValueError(
+                f'[[sync]] wire_dtype = "int4" sends float32 movements and the model is {dtype}; '
+                'set train.dtype = "float32", or wire_dtype = "native"'
+            )
 
     def build(self, context: RuleContext) -> Rule:
         """Collective. The running rule."""
@@ -285,6 +312,14 @@ class Gossip(RuleTable):
             check_mixing(matrix)
         return matrix
 
+    def require_replicas(self, count: int) -> None:
+        """Refuse a `matrix` that is for another number of replicas. Local."""
+        if self.matrix is not None and len(self.matrix) != count:
+            raise ConfigError(
+                f"sync.matrix has {len(self.matrix)} rows and there are {count} replicas; give one "
+                'row per replica, or a graph such as "ring"'
+            )
+
     def build(self, context: RuleContext) -> Rule:
         """Collective. The running rule.
 
@@ -293,12 +328,7 @@ class Gossip(RuleTable):
         """
         from hpctrain.sync.gossip import GossipRule
 
-        size = context.members.size
-        if self.matrix is not None and len(self.matrix) != size:
-            raise ConfigError(
-                f"sync.matrix has {len(self.matrix)} rows and there are {size} replicas; give one "
-                'row per replica, or a graph such as "ring"'
-            )
+        self.require_replicas(context.members.size)
         return GossipRule(self, context)
 
 
@@ -337,6 +367,18 @@ class Qsparse(RuleTable):
     def counts_from_start(self) -> bool:
         """As `RuleTable.counts_from_start`: it sends what has changed since the last meeting."""
         return True
+
+    def require_dtype(self, dtype: str) -> None:
+        """Refuse any model but a float32 one. Local."""
+        if dtype != "float32":
+            raise ValueError(
+                f'[[sync]] kind = "qsparse" sends float32 movements and the model is {dtype}; set '
+                'train.dtype = "float32"'
+            )
+
+    def describe(self) -> str:
+        """Return what the start line says of this rule. Local."""
+        return f"{super().describe()} (top-k of {100 * self.density:.3g} % by a sparse all-gather)"
 
     def build(self, context: RuleContext) -> Rule:
         """Collective. The running rule.

@@ -10,8 +10,10 @@ import numpy as np
 import torch
 
 from hpctrain import __version__
+from hpctrain.batch.table import AdaptiveTable
 from hpctrain.config.changes import changes
 from hpctrain.config.complete import refuse_other_settings, trained_with
+from hpctrain.config.layout import idle_methods
 from hpctrain.config.read import Loaded
 from hpctrain.config.run import Run
 from hpctrain.data.files import dates, written_anew
@@ -106,7 +108,7 @@ def header(loaded: Loaded, session: Session, cores: Cores) -> list[str]:
         *([f"columns   {data.columns}"] if data.columns else []),
         f"task      {task_in_words(data)}",
         f"model     {run.model.kind}: {session.flat.n_params:,} parameters, {run.train.dtype}",
-        f"batch     {batch_equation(run.batch.batch_global, comm.size)}",
+        f"batch     {batch_equation(run.batch.batch_global, comm.size)}{_policy(run)}",
         f"exchange  {run.exchange.kind}, {session.exchange.algorithm}"
         if session.replicas.inside.size > 1
         else "exchange  nothing to exchange: one rank per replica",
@@ -115,21 +117,34 @@ def header(loaded: Loaded, session: Session, cores: Cores) -> list[str]:
         before = node_hours_text(session.budget.before_s)
         lines.append(f"budget    {run.train.budget}, of which {before} are used")
     if run.sync:
-        rules = ", ".join(
-            f"{rule.kind} over {rule.scope} "
-            + (f"every {rule.every} {rule.unit}" if not rule.schedule else "by schedule")
-            for rule in run.sync
-        )
-        lines.append(f"sync      {session.replicas.count} replicas: {rules}")
+        rules = ", ".join(rule.describe() for rule in run.sync)
+        count = session.replicas.count
+        lines.append(f"sync      {count} replica{'s' if count > 1 else ''}: {rules}")
     if faster := unused_speed(run.train, session.device):
         lines.append(f"speed     unused: {faster}")
     cautions = [text for rule in run.sync if (text := rule.caution(run.data.partition))]
+    cautions += idle_methods(
+        run,
+        comm.topology,
+        session.replicas.of_rank,
+        session.rules.groups,
+        on_cpu=session.device.type == "cpu",
+    )
     lines += [f"caution   {text}" for text in dict.fromkeys(cautions)]
     if session.keeper.claimed_run:
         lines.append(f"run       {session.keeper.claimed_run.note}")
     if session.watchdog.note and comm.size > 1:
         lines.append(f"watchdog  {session.watchdog.note}")
     return lines
+
+
+def _policy(run: Run) -> str:
+    """Return the end of the batch line: the policy that changes the batch, if there is one."""
+    batch = run.batch
+    if not isinstance(batch, AdaptiveTable):
+        return ""
+    basis = " from the measured gradient diversity" if batch.needs - {"times"} else ""
+    return f"; {batch.kind} sets it{basis}, up to {batch.batch_max:,}"
 
 
 def _place(run: Run) -> str:

@@ -21,14 +21,14 @@ from hpctrain.runs.waiting import told
 from hpctrain.state import shard_bounds
 from hpctrain.sync.members import ReplicaGroup
 from hpctrain.sync.payload import Held, TravellingVector
-from hpctrain.sync.replicas import Replicas, Scopes, cross_groups, require_joined, require_nested
+from hpctrain.sync.replicas import Replicas, Scopes, rule_groups
 from hpctrain.sync.rule import RuleContext
 from hpctrain.sync.rules import NamedRule, Rules
 from hpctrain.sync.table import SyncConfig
 from hpctrain.trainer.device import require_equal_gpus
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_reducer
-from hpctrain.transport.levels import Levels, check_groups
+from hpctrain.transport.dense_reducer import make_reducer, prepare_horovod
+from hpctrain.transport.levels import Levels
 
 if TYPE_CHECKING:
     from hpctrain.config.run import Run  # which loads the tables of all rooms
@@ -40,18 +40,7 @@ def find_scopes(run: Run, comm: Communicator) -> Scopes:
     Raises:
         UsageError: the groups do not fit the ranks, or the switches are unknown.
     """
-    groups, levels = run.topology.groups, Levels.of(comm, os.environ)
-
-    def ranks_in(scope: str) -> tuple[int, ...]:
-        if scope == "rank":
-            return tuple(range(comm.size))
-        if scope != "group":
-            return levels.groups(scope)
-        if isinstance(groups, str):
-            return levels.groups(groups)
-        return check_groups(groups, comm.size)
-
-    return ranks_in
+    return partial(Levels.of(comm, os.environ).scope, groups=run.topology.groups)
 
 
 def connect(
@@ -78,6 +67,8 @@ def connect(
         flat, replicas.inside, reducers, run.optimiser, moved=bool(run.regulariser)
     )
     with told("connecting the ranks to exchange gradients"):
+        if groups := run.exchange.horovod_groups(replicas.of_rank, comm.topology.node_of):
+            prepare_horovod(comm, groups, run.watchdog.warn_s)
         exchange = run.exchange.build(context)
     optimiser = (
         AppliedUpdate() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
@@ -113,15 +104,7 @@ def make_rules(
     Raises:
         ConfigError: a rule's scope cuts a replica, or some replicas never meet.
     """
-    groups = []
-    for table in tables:
-        if table.scope == "cross":
-            group_of = cross_groups(comm.topology, replicas.of_rank)
-        else:
-            group_of = scopes(table.scope)
-        require_nested(replicas.of_rank, group_of, table.scope)
-        groups.append(group_of)
-    require_joined(replicas.of_rank, groups)
+    groups = rule_groups([table.scope for table in tables], scopes, comm.topology, replicas.of_rank)
     running = []
     for number, (table, group_of) in enumerate(zip(tables, groups, strict=True)):
         travels = optimiser.vectors if table.momentum == "mix" else {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Literal
 
 import torch
@@ -46,12 +46,10 @@ def make_reducer(
     if comm.size == 1:
         return None
     wire: WireDtype = "native" if wire_dtype == "float32" else wire_dtype
-    threads = sys.modules.get("hpctrain.transport.threads")  # only who uses them loads them
-    if threads and isinstance(comm, threads.ThreadCommunicator):
-        summed: DenseReducer = threads.ThreadReducer(
-            comm, names=names, wire_dtype=wire, scatter=scatter
-        )
-        return summed
+    if _is_of_threads(comm):
+        from hpctrain.transport.threads import ThreadReducer
+
+        return ThreadReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
     chosen, remark = choose_backend(backend, comm, device, wire)
     if scatter and chosen == "horovod":
         chosen = "mpi"
@@ -76,3 +74,20 @@ def make_reducer(
     reducer = MpiReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
     reducer.algorithm += f" ({remark})" if remark else ""
     return reducer
+
+
+def prepare_horovod(comm: Communicator, labels: Sequence[Hashable], stall_check_s: float) -> None:
+    """Let ranks with equal labels make Horovod reducers of their own. Collective over all ranks.
+
+    Raises:
+        BackendError: Horovod is not available here.
+    """
+    if not _is_of_threads(comm):
+        from hpctrain.transport.hvd import add_process_sets
+
+        add_process_sets(comm, labels, stall_check_s)
+
+
+def _is_of_threads(comm: Communicator) -> bool:
+    threads = sys.modules.get("hpctrain.transport.threads")  # only who uses them loads them
+    return threads is not None and isinstance(comm, threads.ThreadCommunicator)

@@ -11,11 +11,14 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING
 
 from hpctrain.errors import UsageError
-from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.numa import numa_ranks, own_domain
 from hpctrain.transport.topology import Topology, numbered
+
+if TYPE_CHECKING:
+    from hpctrain.transport.communicator import Communicator  # which loads NumPy
 
 _ADDRESS, _PATTERN, _NODE = "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN", "SLURMD_NODENAME"
 
@@ -131,6 +134,18 @@ def check_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, ...]:
     return tuple(found[rank] for rank in range(size))
 
 
+def require_valid_groups(groups: str | Sequence[Sequence[int]]) -> None:
+    """Refuse a `topology.groups` that fits no machine. Local.
+
+    Raises:
+        UsageError: there is no such rule, or the lists do not hold the ranks from 0 on once each.
+    """
+    if not isinstance(groups, str):
+        check_groups(groups, max(1, sum(map(len, groups))))
+    elif groups not in ("numa", "switch"):
+        Levels.of_nodes(1, 1).groups(groups)
+
+
 @dataclass(frozen=True)
 class Levels:
     """Switches above the nodes, nodes, and NUMA domains below them, of the same ranks."""
@@ -148,6 +163,27 @@ class Levels:
         said = comm.allgather_json({"address": asdict(address), "domain": own_domain()})
         switches = find_switches([Address(**rank["address"]) for rank in said], topology)
         return Levels(topology, switches, tuple(rank["domain"] for rank in said))
+
+    @staticmethod
+    def of_nodes(nodes: int, ranks_per_node: int) -> Levels:
+        """Return the levels of a job that has not started: no switches or domains known. Local."""
+        size = nodes * ranks_per_node
+        topology = Topology.from_labels([rank // ranks_per_node for rank in range(size)])
+        return Levels(topology, Switches(None, "the job has not started"), (None,) * size)
+
+    def scope(self, scope: str, groups: str | Sequence[Sequence[int]]) -> tuple[int, ...]:
+        """Return each rank's group number in a scope, given `topology.groups`. Local.
+
+        Raises:
+            UsageError: the groups do not fit the ranks, or the level is unknown.
+        """
+        if scope == "rank":
+            return tuple(range(self.topology.size))
+        if scope != "group":
+            return self.groups(scope)
+        if isinstance(groups, str):
+            return self.groups(groups)
+        return check_groups(groups, self.topology.size)
 
     def groups(self, rule: str) -> tuple[int, ...]:
         """Local. Rank -> group number, numbered by first appearance.

@@ -24,7 +24,7 @@ from hpctrain.exchange.topk.shards import Parties, Shard, Shards
 from hpctrain.exchange.topk.xi import measured
 from hpctrain.optimiser import AdamW
 from hpctrain.state import Counter, State
-from hpctrain.transport.communicator import Handle
+from hpctrain.transport.communicator import DenseReducer, Handle
 
 _AHEAD = 0.5
 """Which part of what waits AdamW's gradients are taken ahead of; see `TopkExchange.look_ahead`."""
@@ -51,6 +51,10 @@ class TopkExchange(Exchange):
         flat = context.flat
         if flat.params_P.dtype != torch.float32:
             raise ConfigError(f"top-k sends float32 gradients; the model is {flat.params_P.dtype}")
+        try:
+            config.require_host(on_host=context.on_host)
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
         self._buckets = buckets_with_small(
             flat.names,
             [where.stop - where.start for where in flat.slices],
@@ -60,6 +64,13 @@ class TopkExchange(Exchange):
         )
         self.bucket_names = [bucket.name for bucket in self._buckets]
         self._parties = Parties(context.comm, by_node=config.hierarchy and context.on_host)
+        self._reducer: DenseReducer | None = None
+        """Sums over the ranks of the node; without it they read each other's gradients."""
+        if config.dense_backend == "horovod":
+            inside = self._parties.inside
+            self._reducer = context.make_reducer(
+                "horovod", "native", self.bucket_names, comm=inside
+            )
         self._shards = Shards(config, context, self._buckets, self._parties)
         self._choice = BucketChoice(config, self._shards, self._parties, self._parties.everyone)
         # On a GPU only what waits at owners is selected here.
@@ -99,11 +110,13 @@ class TopkExchange(Exchange):
         self.algorithm = self._shards.describe()
         if selects and context.on_host:
             self.algorithm += f", picked with {self._selector.kernel}"
+        if self._reducer:
+            self.algorithm += f"; inside a node {self._reducer.name}: {self._reducer.algorithm}"
 
     @property
     def current(self) -> int:
         """The bucket that is being waited for, -1 when none."""
-        return self._pipeline.current
+        return max(self._pipeline.current, self._reducer.current if self._reducer else -1)
 
     def look_ahead(self) -> None:
         """Collective. With AdamW: as if half of what waits on this party were applied by all.
@@ -147,6 +160,10 @@ class TopkExchange(Exchange):
         self._armed = False
         began = time.perf_counter()
         self._ready.finish()
+        if self._reducer:
+            self._reducer.finish()
+            for bucket in range(len(self._buckets)):
+                self._begin_task(bucket)
         self._pipeline.finish()
         self._shards.memory.fence()
         self._exposed_s = time.perf_counter() - began
@@ -219,6 +236,8 @@ class TopkExchange(Exchange):
         """Collective. Remove the hooks, end the thread, free the shared memory."""
         self._ready.close()
         self._pipeline.close()
+        if self._reducer:
+            self._reducer.close()
         self._shards.close()
 
     def state(self) -> State:
@@ -246,6 +265,14 @@ class TopkExchange(Exchange):
         self._choice.load_counters(state.counters)
 
     def _begin(self, bucket: int) -> None:
+        """Start a bucket whose gradient is complete; after a reducer `finish` continues it."""
+        if self._reducer:
+            where = self._buckets[bucket]
+            self._reducer.start(bucket, self._flat.grads_P[where.start : where.stop])
+        else:
+            self._begin_task(bucket)
+
+    def _begin_task(self, bucket: int) -> None:
         if bucket == 0:
             self._clip = self._shards.clip_factor()
         self._pipeline.start(bucket, self._task(bucket))

@@ -491,7 +491,8 @@ class Shards:
         """What is done here, for people. Local."""
         config, by_node = self._config, self._config.hierarchy and self._on_host
         if self._parties.count == 1:
-            return "one node: everything is summed in shared memory"
+            shared = "in shared memory" if config.dense_backend != "horovod" else "whole"
+            return f"one node: everything is summed {shared}"
         return (
             f"{self.kind} of {config.density:.3g} of the entries per "
             f"{'node' if by_node else 'rank'}, {config.index} and {config.values}"
@@ -531,7 +532,8 @@ class Shards:
         if not self._on_host:
             grad_N = flat.grads_P[where]
             return DeviceFeedback(self._rule, grad_N, params_N, sum_N, second, waits=waits)
-        others = [grad[where] for rank, grad in enumerate(grads) if rank != place]
+        summed = self._config.dense_backend == "horovod"  # then every rank holds the node's sum
+        others = [] if summed else [g[where] for rank, g in enumerate(grads) if rank != place]
         all_N = None if waits else sum_N
         residual_N = None
         if plan.residual.stop > plan.residual.start:
