@@ -31,7 +31,9 @@ def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = F
     """
     levels, groups = Levels.of_nodes(nodes, ranks_per_node), run.topology.groups
     topology, scopes = levels.topology, partial(levels.scope, groups=groups)
-    used = run.scopes | ({groups} if "group" in run.scopes and isinstance(groups, str) else set())
+    used = run.scopes()
+    if "group" in used and isinstance(groups, str):
+        used.add(groups)
     try:
         run.batch.require_ranks(topology.size)
         if used & {"switch", "numa"}:

@@ -22,6 +22,7 @@ from hpctrain.transport.levels import require_valid_groups
 
 OF_A_RUN = "of a run"
 """In the validation's context: whether a run has begun with these settings, and keeps its rules."""
+_EVALUATED = ("loss", "accuracy", "rmse")
 
 
 def _name(given: str) -> str:
@@ -129,9 +130,8 @@ class Run(Table):
             self._require_startable()
         return self
 
-    @property
     def scopes(self) -> set[str]:
-        """The scopes that the exchange and the [[sync]] rules name. Local."""
+        """Return the scopes that the exchange and the [[sync]] rules name. Local."""
         return {self.exchange.scope, *(rule.scope for rule in self.sync)}
 
     def _require_startable(self) -> None:
@@ -145,7 +145,13 @@ class Run(Table):
                 "[[sync]] rule lets them go at their own pace: drop the key, or set the rule's "
                 "unit to steps and asynchronous to false"
             )
-        if "group" in self.scopes:
+        best = self.evaluate.keep_best
+        if not self.evaluate.metrics and best.removeprefix("-") not in ("", *_EVALUATED):
+            raise ValueError(
+                f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVALUATED)}; '
+                "other numbers need a function in evaluate.metrics"
+            )
+        if "group" in self.scopes():
             try:
                 require_valid_groups(self.topology.groups)
             except UsageError as error:

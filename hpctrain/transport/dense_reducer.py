@@ -8,7 +8,6 @@ from typing import Literal
 
 import torch
 
-from hpctrain.transport.backend import choose_backend
 from hpctrain.transport.communicator import Communicator, DenseReducer
 from hpctrain.transport.half_sum import WireDtype
 
@@ -50,6 +49,8 @@ def make_reducer(
         from hpctrain.transport.threads import ThreadReducer
 
         return ThreadReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
+    from hpctrain.transport.backend import choose_backend
+
     chosen, remark = choose_backend(backend, comm, device, wire)
     if scatter and chosen == "horovod":
         chosen = "mpi"

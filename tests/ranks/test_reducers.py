@@ -160,11 +160,13 @@ def test_an_error_in_the_thread_surfaces_in_finish(comm: Communicator) -> None:
 
 @needs_horovod
 @pytest.mark.ranks(2, 3)
-def test_horovod_refuses_a_part_of_the_world(comm: Communicator) -> None:
-    part = comm.split(0 if comm.rank < comm.size - 1 else 1)
+def test_horovod_refuses_ranks_without_a_process_set(comm: Communicator) -> None:
+    running = HorovodReducer(comm, names=["a"])
+    part = comm.split(comm.rank)
     assert part is not None
-    with pytest.raises(BackendError, match='dense_backend = "mpi"'):
+    with pytest.raises(BackendError, match=r'no process set .*dense_backend = "mpi"'):
         HorovodReducer(part, names=["a"])
+    running.close()
 
 
 @needs_horovod
@@ -185,7 +187,7 @@ def test_a_missing_horovod_names_the_remedies(
 ) -> None:
     monkeypatch.setitem(sys.modules, "horovod", None)
     monkeypatch.setitem(sys.modules, "horovod.torch", None)
-    with pytest.raises(BackendError, match="make horovod") as caught:
+    with pytest.raises(BackendError, match="hpctrain horovod") as caught:
         HorovodReducer(comm, names=["a"])
     assert 'exchange.dense_backend = "mpi"' in str(caught.value)
     reducer = HorovodReducer(comm, names=["a"], wire_dtype="bfloat16")

@@ -18,7 +18,7 @@ from hpctrain.runs.checkpoint import manifest
 from hpctrain.start import RunOutcome, run_on
 from hpctrain.trainer import session as trainer_session
 from hpctrain.trainer.build import Options, World
-from hpctrain.transport.threads import RankError, run_threads
+from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import MLP
 from tests.recorded import lines, losses
@@ -105,10 +105,8 @@ def test_noise_decides_under_every_exchange(name, tmp_path):
 def test_asynchronous_rules_refuse_what_they_cannot_measure(tmp_path):
     tree = TREE | {"exchange": {"kind": "none"}, "sync": [{"kind": "downpour", "every": 4}]}
     tree["batch"] = {"batch_global": 16, "measure": "on"}
-    with pytest.raises(RankError) as raised:
+    with pytest.raises(ConfigError, match="own pace"):
         train(tree, 2, tmp_path / "run")
-    assert isinstance(raised.value.__cause__, ConfigError)
-    assert "own pace" in str(raised.value)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4])

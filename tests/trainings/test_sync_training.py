@@ -274,13 +274,6 @@ def test_fixed_shards_meet_an_election_by_training_loss(partition, score, tmp_pa
     [
         ({"exchange": {"kind": "dense"}, "sync": RULES["average"]}, "keeps one"),
         ({"sync": []}, "train apart for ever"),
-        (
-            {
-                "exchange": {"kind": "dense", "scope": "node", "dense_backend": "horovod"},
-                "sync": RULES["average"],
-            },
-            "Horovod",
-        ),
         ({"sync": [{"kind": "averag"}]}, 'did you mean "average"'),
         ({"sync": [{"kind": "average", "evry": 3}]}, "unknown key sync.0.evry"),
         ({"sync": [{"kind": "gossip", "matrix": [[0.5, 0.4], [0.5, 0.6]]}]}, "row 0"),

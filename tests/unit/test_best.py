@@ -167,7 +167,7 @@ def test_another_measure_of_the_best_model_begins_afresh(tmp_path):
     ("evaluate", "message"),
     [
         ({"metrics": "users:scroes"}, "evaluate.metrics = .* no attribute 'scroes'"),
-        ({"keep_best": "f1"}, 'keep_best = "f1": an evaluation gives loss, accuracy'),
+        ({"keep_best": "rmse"}, 'keep_best = "rmse": an evaluation gives loss, accuracy'),
     ],
 )
 def test_a_slip_is_named_before_the_first_step(evaluate, message, tmp_path):
