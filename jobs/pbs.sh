@@ -29,7 +29,13 @@ failures=runs/fashion-cnn.job/job-001.failures  # a file with a number
 told=  # not empty: somebody ended the job
 launcher=
 SECONDS=0  # a shell that exports it would hand its own on
-trap 'told=yes' TERM  # qdel, or the time limit
+at_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
+on_term() { # qdel, a preemption, or the time limit
+    told=yes
+    # Ranks that have not saved by the limit get 3 s: the next job must be submitted before SIGKILL.
+    if at_limit; then (sleep 3 && kill -KILL "$launcher") &>/dev/null & fi
+}
+trap on_term TERM
 cd "$PBS_O_WORKDIR" || exit 73
 
 # Set-up. No `set -u` here: activation scripts often use variables that are not set.
@@ -107,6 +113,13 @@ fi
 site_sets launch.agent ||
     start+=(OMPI_MCA_orte_launch_agent="${agent}orted" PRTE_MCA_prte_launch_agent="${agent}prted")
 launch=("${start[@]}" "${block[@]}" "${launch[@]}")
+# The ssh through which mpirun reaches a node gets SIGTERM too, and mpirun would abort with it.
+if env --block-signal=TERM true 2>/dev/null; then
+    remote_shell=$({ cat "${chosen[@]}"; env; } 2>/dev/null |
+        sed -nE 's/^[A-Za-z_ ]*_(rsh|ssh)_agent *= *"?([^"]*).*/\2/p' | tail -n 1)
+    remote_shell="env --block-signal=TERM ${remote_shell:-ssh}"
+    export OMPI_MCA_plm_rsh_agent="$remote_shell" PRTE_MCA_plm_ssh_agent="$remote_shell"
+fi
 train=(hpctrain train)
 train+=(runs/fashion-cnn.job/config-001.toml)
 train+=(--out="$out" --resume=auto)
@@ -159,7 +172,7 @@ fi
 echo "job $job: attempt $attempt ended with $rc, $(date)"
 
 # At the time limit the run goes on, saved in time or not: only people end it.
-[ "$SECONDS" -lt "$((limit_s - 5))" ] || told=
+! at_limit || told=
 if [ -n "$told" ]; then
     echo "job $job: told to end. Unless it is back in the queue (qstat $job),"
     echo "job $job: submit the script again to go on"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -59,11 +60,13 @@ def submit(
     if dry_run:
         text = launch.render(job, profile)
         say(text, end="", flush=True)
+        _warn(job.warnings)
         if said := asked.verdict(text):
             _remark(said)
         return
     script = launch.keep_job(job, profile)
     twice = launch.same_name(job, profile)
+    _warn(job.warnings)
     say(f"script      {script}")
     job_id, cluster = asked.submit(script)
     at = f"{profile.scheduler}{cluster and f', cluster {cluster}'}"
@@ -72,6 +75,11 @@ def submit(
     say(f"run folder  {folder}: hpctrain status, hpctrain stop, hpctrain logs")
     for said in filter(None, (twice, asked.doubt(job_id, cluster))):
         _remark(said)
+
+
+def _warn(warnings: Sequence[str]) -> None:
+    for text in warnings:
+        _remark(f"warning: {text}")
 
 
 def _remark(text: str) -> None:

@@ -96,6 +96,8 @@ class Job(JobOptions):
     """Name of the profile, for the header."""
     command: tuple[str, ...] = ()
     """Words of the command line that asked for the job, for the header."""
+    warnings: tuple[str, ...] = ()
+    """What does not fit between the configuration and this job, or is missing."""
 
     def __post_init__(self) -> None:
         """Check everything once, so that no renderer has to."""

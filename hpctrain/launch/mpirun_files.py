@@ -68,11 +68,26 @@ site_sets launch.agent ||
     start+=(OMPI_MCA_orte_launch_agent="${agent}orted" PRTE_MCA_prte_launch_agent="${agent}prted")
 launch=("${start[@]}" "${block[@]}" "${launch[@]}")
 """
+_KEEP_REMOTE_SHELL = r"""
+# The ssh through which mpirun reaches a node gets SIGTERM too, and mpirun would abort with it.
+if env --block-signal=TERM true 2>/dev/null; then
+    remote_shell=$({ cat "${chosen[@]}"; env; } 2>/dev/null |
+        sed -nE 's/^[A-Za-z_ ]*_(rsh|ssh)_agent *= *"?([^"]*).*/\2/p' | tail -n 1)
+    remote_shell="env --block-signal=TERM ${remote_shell:-ssh}"
+    export OMPI_MCA_plm_rsh_agent="$remote_shell" PRTE_MCA_plm_ssh_agent="$remote_shell"
+fi
+"""
 
 
-def script_lines(job: Job) -> list[str]:
-    """Lines of a job script that change `launch`, once it has mpirun's own flags. Local, pure."""
-    return _IN_A_SCRIPT.strip().replace("FOLDER", quoted(job.folder)).splitlines()
+def script_lines(job: Job, *, remote_shell: bool) -> list[str]:
+    """Return the lines of a job script that change `launch`, once it has mpirun's flags. Local.
+
+    Args:
+        job: Its folder takes a helper script.
+        remote_shell: Whether mpirun may reach other nodes by ssh, and not through SLURM.
+    """
+    text = _IN_A_SCRIPT.rstrip() + (_KEEP_REMOTE_SHELL if remote_shell else "")
+    return text.strip().replace("FOLDER", quoted(job.folder)).splitlines()
 
 
 def settings(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:

@@ -30,16 +30,6 @@ on_term() { # qdel, a preemption, or the time limit
 }
 trap on_term TERM
 """
-_KEEP_REMOTE_SHELL = r"""
-# The ssh through which mpirun reaches a node gets SIGTERM too, and mpirun would abort with it.
-if env --block-signal=TERM true 2>/dev/null; then
-    remote_shell=$({ cat "${chosen[@]}"; env; } 2>/dev/null |
-        sed -nE 's/^[A-Za-z_ ]*_(rsh|ssh)_agent *= *"?([^"]*).*/\2/p' | tail -n 1)
-    remote_shell="env --block-signal=TERM ${remote_shell:-ssh}"
-    export OMPI_MCA_plm_rsh_agent="$remote_shell" PRTE_MCA_plm_ssh_agent="$remote_shell"
-fi
-"""
-"""Follows `script_lines`, whose array `chosen` lists Open MPI's configuration files."""
 
 
 def render(job: Job, site: Site) -> str:
@@ -170,6 +160,5 @@ def _mpirun(job: Job, site: Site) -> list[str]:
 def _open_mpi(job: Job, site: Site) -> list[str]:
     return [
         *forward_by_open_mpi(job, site, ("PBS_JOBID",)),
-        *script_lines(job),
-        *_KEEP_REMOTE_SHELL.strip().splitlines(),
+        *script_lines(job, remote_shell=True),
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 
 from pydantic import ValidationError
@@ -27,6 +27,7 @@ from hpctrain.launch.job import (
     parse_seeds,
     this_program,
 )
+from hpctrain.launch.mismatches import find_mismatches
 from hpctrain.launch.options import JobOptions, Request
 from hpctrain.launch.site import Site, known_sites, load_site
 from hpctrain.launch.submit import kept_path
@@ -59,11 +60,12 @@ def job_for(request: Request) -> tuple[Site, Job]:
         name = name_for(script_of(words) if words else str(merged(own, request.set)[0]["name"]))
         name = name if name[:1].isalpha() else f"run-{name}"  # schedulers want a letter first
     out = request.out or Path("runs", name)
-    staged, budgets = False, {}
+    staged, budgets, configurations = False, {}, []
     for run in () if request.program else runs:  # a mistake must not wait in a queue
         config = request.config or config_of(run.folder(out))
         loaded = load(config, [*request.set, *run.settings])
         require_same_settings(run.folder(out), loaded)
+        configurations.append(loaded.run)
         if budget := loaded.run.train.budget:
             budgets[str(run.folder(out))] = budget
         staged |= "TMPDIR" in getattr(loaded.run.data, "stage", "")
@@ -75,7 +77,7 @@ def job_for(request: Request) -> tuple[Site, Job]:
     if memory is None:
         memory = re.sub(r"^([1-9]\d*)$", r"\1M", site.memory)  # so SLURM takes a number alone
     options = {one.name: getattr(site, one.name) for one in fields(JobOptions)}
-    return site, Job(
+    job = Job(
         **{**options, **request.given},
         name=name,
         out=str(out),
@@ -105,6 +107,9 @@ def job_for(request: Request) -> tuple[Site, Job]:
         site=site_name,
         command=request.command,
     )
+    environment = {**os.environ, **site.environment, **variables}
+    found = (text for run in configurations for text in find_mismatches(run, job, environment))
+    return site, replace(job, warnings=tuple(dict.fromkeys(found)))
 
 
 def script_of(words: Sequence[str]) -> str:

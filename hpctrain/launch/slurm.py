@@ -237,5 +237,5 @@ def _mpirun(job: Job, site: Site) -> list[str]:
         *MPIRUN,
         *flags(job, site, default),
         *forward_by_open_mpi(job, site, _OF_THE_JOB),
-        *script_lines(job),
+        *script_lines(job, remote_shell=bool(site.agent)),
     ]

@@ -115,7 +115,8 @@ def submit(
         options: Those of the command line, with _ for -: scheduler="slurm", nodes=4, time="4h",
             gpus_per_node=4, set=["lr.base=0.1"], exclusive=True.
 
-    Warns where a job of the same name is in the queue, as when a notebook's cell runs again.
+    Warns where the data are missing, where the configuration does not fit the resources, and where
+    a job of the same name is in the queue, as when a notebook's cell runs again.
 
     Raises:
         HpctrainError: as the command line's messages; `error.exit_code` is its exit code.
@@ -139,8 +140,8 @@ def submit(
     script = launch.keep_job(job, site)
     folder = Path(job.out)
     before = read_status(folder)
-    if twice := launch.same_name(job, site):
-        warnings.warn(twice, stacklevel=2)
+    for text in filter(None, (*job.warnings, launch.same_name(job, site))):
+        warnings.warn(text, stacklevel=2)
     job_id, cluster = SCHEDULERS[site.scheduler].submit(script)
     return Submitted(job_id, script, folder, job.name, site.scheduler, before, cluster)
 

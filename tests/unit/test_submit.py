@@ -15,6 +15,7 @@ from job_fakes import Fakes
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.read import load
+from hpctrain.data.published import PUBLISHED
 from hpctrain.errors import ConfigError
 from hpctrain.launch import hybrid
 from hpctrain.launch.site import Site, known_sites, load_site
@@ -232,6 +233,22 @@ def test_a_dry_run_succeeds_with_a_warning_where_slurm_does_not_answer(
     assert code == 0
     assert out.startswith("#!/bin/bash\n")
     assert "warning: SLURM did not answer, so it has not checked this script" in err
+
+
+@pytest.mark.parametrize("dry_run", [[], ["--dry-run"]])
+def test_what_would_go_wrong_after_the_queue_is_said_before(submit, monkeypatch, dry_run):
+    monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
+    full = (str(ROOT / "configs" / "full.toml"), *SLURM, *dry_run)
+    code, _, err = submit(*full, "--nodes=4", "--ranks-per-node=2", "--seeds=1-3")
+    assert (code, err.count("warning"), err.count("hpctrain data fashion-mnist")) == (0, 1, 1)
+    Path("elsewhere/fashion-mnist").mkdir(parents=True)
+    for file in PUBLISHED["fashion-mnist"].files:
+        Path("elsewhere", file.path).touch()
+    full += ("--env=HPCTRAIN_DATA=elsewhere",)
+    assert "warning" not in submit(*full, "--nodes=4", "--ranks-per-node=2")[2]
+    assert "warning: one rank per node" in submit(*full, "--nodes=4")[2]
+    on_cpu = ("--nodes=4", "--gpus-per-node=2", "--set=train.device=cpu")
+    assert 'warning: the job asks for GPUs, but train.device = "cpu"' in submit(*full, *on_cpu)[2]
 
 
 def test_what_sbatch_says_is_passed_on(submit, fakes):

@@ -467,7 +467,8 @@ def test_mpirun_places_ranks_and_takes_the_environment_along(fakes, tmp_path):
     assert "LD_LIBRARY_PATH" not in forwarded, "mpirun warns of variables that are not set"
     found = fakes.environment()
     assert found["FABRIC"] == "a b"
-    assert found["OMPI_MCA_plm_rsh_agent"] == found["PRTE_MCA_plm_ssh_agent"] == "ssh"
+    assert found["OMPI_MCA_plm_rsh_agent"] == found["PRTE_MCA_plm_ssh_agent"]
+    assert found["PRTE_MCA_plm_ssh_agent"] == "env --block-signal=TERM ssh"
 
 
 PRTED = """#!/bin/bash
@@ -641,6 +642,18 @@ def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
     tried = unpacked or not room
     assert ("--sharens" in (fakes.folder / "apptainer-calls").read_text()) == (not tried)
     assert list(fakes.folder.glob("hpctrain-image.*")) == ([] if tried else [left_by_a_killed_job])
+
+
+def test_the_time_to_unpack_an_image_counts_towards_the_walltime(fakes, tmp_path):
+    fakes.plan(0)
+    fakes.add("apptainer", APPTAINER.replace("then\n", "then\n    sleep 2\n"))
+    fakes.add("srun", SRUN)
+    (tmp_path / "x.sif").touch()
+    job = replace(JOB, container="x.sif", words=("train.py", "--walltime=100"))
+    fakes.run(render(job, SLURM.model_copy(update={"preemptible": True})), tmp_path)
+    ours, scripts = (int(word[11:]) for word in fakes.arguments() if word[:11] == "--walltime=")
+    assert job.limit_s - 30 < ours <= job.limit_s - 2
+    assert scripts == 100
 
 
 @pytest.mark.parametrize("old_env", [False, True])

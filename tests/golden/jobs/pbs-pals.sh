@@ -24,7 +24,13 @@ out=runs/novels-gpt  # the run folder
 told=  # not empty: somebody ended the job
 launcher=
 SECONDS=0  # a shell that exports it would hand its own on
-trap 'told=yes' TERM  # qdel, or the time limit
+at_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
+on_term() { # qdel, a preemption, or the time limit
+    told=yes
+    # Ranks that have not saved by the limit get 3 s: the next job must be submitted before SIGKILL.
+    if at_limit; then (sleep 3 && kill -KILL "$launcher") &>/dev/null & fi
+}
+trap on_term TERM
 cd "$PBS_O_WORKDIR" || exit 73
 
 # Set-up. No `set -u` here: activation scripts often use variables that are not set.

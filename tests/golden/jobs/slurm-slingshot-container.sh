@@ -92,7 +92,13 @@ exec 9>"$folder/users" && flock --shared 9
 # In namespaces of their own, the ranks of a node may not read the memory of each other directly.
 export UCX_TLS=${UCX_TLS:-^cma} UCX_POSIX_USE_PROC_LINK=n FI_SHM_DISABLE_CMA=1
 export OMPI_MCA_btl_vader_single_copy_mechanism=none
-"$@" 9>&-
+command=() spent=$SECONDS
+for word; do  # hpctrain counts its walltime from its own start
+    [[ $word != -- ]] || spent=
+    [[ -z $spent || $word != --walltime=* ]] || word=--walltime=$((${word#*=} - spent))
+    command+=("$word")
+done
+"${command[@]}" 9>&-
 code=$?
 trap "" TERM
 flock --unlock 9 && flock --wait 10 9 && flock --unlock 9 &&  # the last rank of the node has ended
