@@ -22,12 +22,22 @@ def say(text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None 
     """Print text that a run folder, another program or another person may have written. Local.
 
     Args:
-        text: Control characters in it are shown as symbols.
+        text: Control characters in it are shown as symbols, and characters that the locale cannot
+            encode as escapes that TOML understands.
         end: What follows it.
         flush: Whether it has to be seen at once.
         file: Where to; None: standard output.
     """
-    print(printable(text), end=end, flush=flush, file=file)
+    text = printable(text)
+    try:
+        print(text, end=end, flush=flush, file=file)
+    except UnicodeEncodeError:
+        print("".join(map(_in_ascii, text)), end=end, flush=flush, file=file)
+
+
+def _in_ascii(character: str) -> str:
+    code = ord(character)
+    return character if code < 0x80 else f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
 
 
 def load_run(run: Path, overrides: Sequence[str]) -> Loaded:

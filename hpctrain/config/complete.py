@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
+from unicodedata import is_normalized
 
 from hpctrain.config.changes import Change, changes
 from hpctrain.config.read import Loaded, load, validate
@@ -51,19 +53,34 @@ def trained_with(run: Path, told: str) -> Run | None:
 
 
 def as_begun(run: Run, folder: Path) -> Run:
-    """The run with the same classes as when it began in this folder. Local.
+    """The run with the same classes and categories as when it began in this folder. Local.
 
-    hpctrain 0.1.0 took every folder of images for one, and had no key that says so.
+    hpctrain 0.1.0 took every folder of images for one, and had no key that says so. Up to 0.2.0, a
+    text with a decomposed accent was a category of its own in a table, and was sorted as written.
     """
-    if run.data.kind != "images":
+    if run.data.kind not in ("images", "table"):
         return run
     try:
         begun = parse(text_of(folder / "config.toml"), str(folder)).get("data")
     except (FileNotFoundError, ConfigError):
         return run
-    if not isinstance(begun, dict) or not begun.get("every_folder", begun.get("kind") == "images"):
+    if not isinstance(begun, dict):
         return run
-    return run.model_copy(update={"data": run.data.model_copy(update={"every_folder": True})})
+    kept: dict[str, Any] = {}
+    if run.data.kind == "images":
+        if begun.get("every_folder", begun.get("kind") == "images"):
+            kept["every_folder"] = True
+    else:
+        for key in ("words", "classes"):
+            if not getattr(run.data, key) and _has_decomposed_text(begun.get(key)):
+                kept[key] = begun[key]
+    return run.model_copy(update={"data": run.data.model_copy(update=kept)}) if kept else run
+
+
+def _has_decomposed_text(value: object) -> bool:
+    if isinstance(value, dict | list):
+        return any(map(_has_decomposed_text, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, str) and not is_normalized("NFC", value)
 
 
 def require_same_settings(run: Path, wanted: Loaded) -> bool:

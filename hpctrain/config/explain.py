@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import difflib
+import re
+import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +13,7 @@ from typing import Any, get_origin
 from pydantic import BaseModel, ValidationError
 
 from hpctrain.config.elsewhere import KEYS, TOLD_TO_THE_LAUNCHER, VALUES
+from hpctrain.config.limits import MAX_LISTED_MISTAKES, shortened
 from hpctrain.config.toml_file import line_of, text_of
 from hpctrain.config.toml_text import toml_value
 from hpctrain.errors import ConfigError
@@ -46,10 +49,14 @@ def explain_all(
     label: str,
     origins: Mapping[KeyPath, str],
 ) -> str:
-    """All that is wrong, a line for each mistake; arguments as for `explain`. Local."""
+    """List the mistakes, one per line and up to a limit; arguments as for `explain`. Local."""
     wrong: dict[KeyPath, Any] = {}
-    for one in error.errors():
+    more = []
+    for one in error.errors(include_url=False):
         where = locate(root, tree, one["loc"])[0]
+        if len(wrong) == MAX_LISTED_MISTAKES and where not in wrong:
+            more = [f"{label}: has more mistakes; only the first {MAX_LISTED_MISTAKES} are listed"]
+            break
         before = wrong.setdefault(where, one)
         if before is not one and one["type"] == "string_pattern_mismatch":  # or one's own function
             before["ctx"]["expected"] += ", package.module:function"
@@ -59,13 +66,12 @@ def explain_all(
         for where, one in wrong.items()
         if one["type"] == "extra_forbidden" and (meant := key_meant(where, root, tree))
     }
-    return "\n".join(
-        dict.fromkeys(
-            explain(one, root, tree, label, origins)
-            for where, one in wrong.items()
-            if not (one["type"] == "missing" and where in named)
-        )
-    )
+    lines = [
+        explain(one, root, tree, label, origins)
+        for where, one in wrong.items()
+        if not (one["type"] == "missing" and where in named)
+    ]
+    return "\n".join(dict.fromkeys(lines + more))
 
 
 def explain(
@@ -89,7 +95,7 @@ def explain(
         set_by += [layer for key, layer in origins.items() if key[: len(where)] == where]
     at = (*where, "kind") if error["type"] in ("union_tag_invalid", "own") else where
     origin = _with_line(next(iter(set_by), label), at)
-    dotted = ".".join(str(part) for part in where)
+    dotted = shortened(".".join(str(part) for part in where))
     given = error["input"]
     message = error["msg"].removeprefix("Value error, ")
     match error["type"]:
@@ -102,10 +108,10 @@ def explain(
             return f"{origin}: key {dotted} is missing"
         case "literal_error":
             expected = str(error["ctx"]["expected"]).replace(" or ", ", ").replace("'", "")
-            return f"{origin}: {dotted} = {toml_value(given)}{nearest(given, expected.split(', '))}"
+            return f"{origin}: {dotted} = {_shown(given)}{nearest(given, expected.split(', '))}"
         case "union_tag_not_found" | "model_type" if not isinstance(given, Mapping):
             begins = _FIRST.get(dotted, "kind = ").partition(" =")[0]
-            value = toml_value(given)
+            value = _shown(given)
             return (
                 f"{origin}: {dotted} = {value}: must be a table, [{dotted}]; write "
                 f"{dotted}.{begins} = {value}"
@@ -120,24 +126,29 @@ def explain(
             return f"{origin}: {dotted}.kind is missing (allowed: {', '.join(kinds)})"
         case "union_tag_invalid":
             tags = str(error["ctx"]["expected_tags"]).replace("'", "").split(", ")
-            return f"{origin}: {dotted}.kind = {toml_value(given['kind'])}" + nearest(
+            return f"{origin}: {dotted}.kind = {_shown(given['kind'])}" + nearest(
                 given["kind"], tags
             )
         case "own":
             return f"{origin}: {message}"
         case "value_error" if isinstance(given, dict | BaseModel):
             return f"{origin}: {f'[{dotted}] ' if dotted else ''}{message}"
-    return f"{origin}: {dotted} = {toml_value(given)}: {_rule(error, given, message)}"
+    return f"{origin}: {dotted} = {_shown(given)}: {_rule(error, given, message)}"
+
+
+def _shown(value: Any) -> str:
+    return shortened(toml_value(value))
 
 
 def nearest(given: object, allowed: Sequence[str]) -> str:
     """The end of a message about a name that is not among `allowed`. Local."""
     plain = {name.casefold(): name for name in allowed}
-    word = str(given).casefold()
-    module, dot, name = str(given).rpartition(".")
+    text = unicodedata.normalize("NFKC", shortened(str(given))).strip(" .,;")
+    word = text.casefold()
+    module, _, name = text.rpartition(".")
     if VALUES.get(word) in plain:
         near = [VALUES[word]]
-    elif dot and any(":" in one for one in allowed):
+    elif re.match(PATTERN, f"{module}:{name}") and any(":" in one for one in allowed):
         near = [f"{module}:{name}"]
     else:
         near = [plain[one] for one in difflib.get_close_matches(word, plain, n=1)]
@@ -179,8 +190,8 @@ def _other_key(
     *table, name = where
     if name in TOLD_TO_THE_LAUNCHER and root.__name__ == "Run":
         return ": the launcher says how many there are, as in mpirun -n 4; each rank takes one GPU"
-    if "." in str(name):
-        outer, _, inner = str(name).partition(".")
+    if "." in shortened(str(name)).strip("."):
+        outer, _, inner = shortened(str(name)).partition(".")
         return f'; did you mean {{"{outer}": {{"{inner}": ...}}}}?'
     if not (meant := key_meant(where, root, tree)):
         return nearest(name, sorted(owner.model_fields) if owner else [])
@@ -194,8 +205,8 @@ def _other_key(
 
 def _with_line(origin: str, where: KeyPath) -> str:
     """The layer that set a key, with its line where that is a file."""
-    with suppress(OSError, ConfigError):
-        if line := line_of(text_of(Path(origin)), where):
+    with suppress(OSError, ConfigError):  # a pipe cannot be read a second time
+        if Path(origin).is_file() and (line := line_of(text_of(Path(origin)), where)):
             return f"{origin}, line {line}"
     return origin
 

@@ -21,6 +21,14 @@ from pydantic import ValidationError
 
 from hpctrain.config.described import describe
 from hpctrain.config.explain import KeyPath, Tree, explain_all, locate
+from hpctrain.config.limits import (
+    MAX_BASE_FILES,
+    MAX_SET_CHARACTERS,
+    TOO_DEEP,
+    require_short_keys,
+    require_within_limits,
+    shortened,
+)
 from hpctrain.config.objects import as_toml
 from hpctrain.config.run import OF_A_RUN, Run
 from hpctrain.config.toml_file import parse, text_of
@@ -37,7 +45,7 @@ else:
 
 EMBEDDED = "digits.toml"
 """The packaged configuration of a run without a CONFIG argument."""
-
+_PATH_MAX = 4096
 
 ALTERNATIVES: dict[KeyPath, tuple[str, ...]] = {
     ("train",): ("epochs", "samples", "steps", "budget"),
@@ -127,6 +135,7 @@ def from_mapping(given: Mapping[str, Any]) -> Loaded:
     Raises:
         ConfigError: As `load`.
     """
+    require_within_limits(given, "the given dictionary")
     tree = _with_new_names(as_toml(given))
     return Loaded(validate(tree, "the given dictionary", {}), tree, {}, "the given dictionary")
 
@@ -170,20 +179,29 @@ def parse_overrides(overrides: Sequence[str]) -> Tree:
     """`table.key=value` texts as one tree. Local.
 
     Raises:
-        ConfigError: A text is not of that form, or one key is given below a plain value.
+        ConfigError: A text is not of that form or is beyond a limit, or one key is given below a
+            plain value.
     """
     tree: Tree = {}
     for text in overrides:
+        label = f"--set {shortened(text)}"
+        if len(text) > MAX_SET_CHARACTERS:
+            raise ConfigError(
+                f"{label}: is longer than {MAX_SET_CHARACTERS:,} characters, the limit; put the "
+                "value into the configuration file"
+            )
         key, equals, raw = text.partition("=")
         parts = [part.strip() for part in key.split(".")]
         if not equals or not all(parts):
-            raise ConfigError(f'--set {text}: write table.key=value, as in "--set lr.base=0.1"')
+            raise ConfigError(f'{label}: write table.key=value, as in "--set lr.base=0.1"')
+        value = _override_value(raw.strip(), label)
+        require_within_limits(value, label, len(parts))
         node = tree
         for part in parts[:-1]:
             node = node.setdefault(part, {})
             if not isinstance(node, dict):
-                raise ConfigError(f"--set {text}: {part} was already given as a plain value")
-        node[parts[-1]] = _override_value(raw.strip())
+                raise ConfigError(f"{label}: {part} was already given as a plain value")
+        node[parts[-1]] = value
     return tree
 
 
@@ -202,16 +220,27 @@ def file_schema() -> dict[str, Any]:
     return schema
 
 
-def _override_value(raw: str) -> Any:
+def _override_value(raw: str, label: str) -> Any:
+    require_short_keys(raw, label)
     try:
         return tomllib.loads(f"value = {raw}")["value"]
-    except (ValueError, RecursionError):
+    except RecursionError:
+        raise ConfigError(f"{label}: {TOO_DEEP}") from None
+    except ValueError:
         return raw
 
 
 def _read_layers(path: Path, above: list[Path]) -> list[tuple[str, Tree]]:
-    path = Path(os.path.expanduser(path))
-    resolved = path.resolve()
+    if len(above) > MAX_BASE_FILES:
+        raise ConfigError(
+            f"{above[0]}: its chain of base files is longer than {MAX_BASE_FILES}, the limit; "
+            "merge some of them"
+        )
+    try:
+        path = Path(os.path.expanduser(path))
+        resolved = Path(os.path.realpath(path))
+    except ValueError as error:  # a NUL, or a character that the locale cannot encode
+        raise ConfigError(f"{path}: cannot be used as a file name here: {error}") from None
     if path.suffix in (".py", ".yaml", ".yml", ".json"):
         own = "`mpirun -n 4 python ...` and `hpctrain submit ... -- python ...` start your program"
         raise ConfigError(
@@ -234,10 +263,10 @@ def _read_layers(path: Path, above: list[Path]) -> list[tuple[str, Tree]]:
     base = tree.pop("base", None)
     if base is None:
         return [(str(path), tree)]
-    if not isinstance(base, str):
+    if not isinstance(base, str) or "\0" in base or len(base) > _PATH_MAX:
         raise ConfigError(f'{path}: base must be one file name, as in base = "common.toml"')
     return [
-        *_read_layers(path.parent / Path(base).expanduser(), [*above, resolved]),
+        *_read_layers(path.parent / os.path.expanduser(base), [*above, resolved]),
         (str(path), tree),
     ]
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import sys
 
+from hpctrain.config.limits import shortened
+
 if sys.version_info >= (3, 11):
     import tomllib
 else:
@@ -49,17 +51,19 @@ def meant(text: str, error: str) -> str:
     found = re.search(r"\(at line (\d+)", error)
     number = int(found[1]) if found and len(found[1]) < 9 else len(lines)
     line = lines[number - 1].strip() if 0 < number <= len(lines) else ""
-    shown = line if len(line) <= _LONGEST else f"{line[:_LONGEST]}..."
+    shown = shortened(line)
     if (blank := _blank_that_is_none(lines)) or not line:
         return f": not valid TOML: {error}{blank}"
     start = f", line {number}: "
+    if len(line) > _LONGEST:
+        return f": not valid TOML: {shortened(error)}: {shown}"
     if "twice" in error or "overwrite" in error:
         heads = [one.partition("=")[0].strip() for one in lines[:number]]
         first = heads.index(heads[-1]) + 1 if line[0] == "[" else _last(heads)
         return f"{start}{heads[-1]} stands there twice, first on line {first}: keep one"
     if re.search(r"= *(?:None|none|null|nil)$", line):
         return f"{start}{shown}: there is no such value; leave the key out"
-    if len(line) <= _LONGEST and (repair := _repaired(line)):
+    if repair := _repaired(line):
         what, better = repair
         better = better.replace("\n", "\n           ")
         return f"{start}{what}\n    now:   {line}\n    write: {better}"

@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hpctrain.config.limits import (
+    MAX_TOML_BYTES,
+    TOO_DEEP,
+    TOO_MANY_DIGITS,
+    require_short_keys,
+    require_within_limits,
+)
 from hpctrain.config.slips import meant
 from hpctrain.errors import ConfigError
+from hpctrain.runs.small_files import RefusedFile, read_small
 
 if sys.version_info >= (3, 11):
     import tomllib
 else:
     import tomli as tomllib
+
+_SEARCH_CHARACTERS = 50_000
+"""`line_of` gives up after parsing this much, since it parses the text again for each candidate."""
 
 
 def text_of(path: Path) -> str:
@@ -22,28 +34,38 @@ def text_of(path: Path) -> str:
 
     Raises:
         FileNotFoundError: there is none.
-        ConfigError: it cannot be read, or is in another encoding.
+        ConfigError: it cannot be read, is too large, or is in another encoding.
     """
     try:
-        return path.read_text("utf-8-sig")
+        text = read_small(path, MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
     except FileNotFoundError:
         raise
+    except RefusedFile as error:
+        raise ConfigError(str(error)) from None
     except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: not UTF-8 ({error}); save it in that encoding") from None
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error}") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def parse(text: str, label: str) -> dict[str, Any]:
     """The tables of a text; `label` is what messages call it. Local.
 
     Raises:
-        ConfigError: it is no TOML.
+        ConfigError: it is no TOML, or is beyond a limit.
     """
+    require_short_keys(text, label)
     try:
-        return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:  # also a number of thousands of digits
+        tree = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{label}{meant(text, str(error))}") from None
+    except RecursionError:
+        raise ConfigError(f"{label}: {TOO_DEEP}") from None
+    except ValueError:  # Python's own limit on the digits of an integer
+        raise ConfigError(f"{label}: {TOO_MANY_DIGITS}") from None
+    require_within_limits(tree, label)
+    return tree
 
 
 def line_of(text: str, key: Sequence[str | int]) -> int:
@@ -53,17 +75,22 @@ def line_of(text: str, key: Sequence[str | int]) -> int:
         text: Valid TOML.
         key: Names, and places in lists, from the outermost table on.
     """
-    lines = text.splitlines()
+    lines = text[:_SEARCH_CHARACTERS].split("\n")
+    parsed = 0
     while key:
         word = next((part for part in reversed(key) if isinstance(part, str)), "")
         for number, line in enumerate(lines):
-            if word not in line:
-                continue
             name, equals, _ = line.partition("=")
+            if word not in name or not re.search(rf"(?<!\w){re.escape(word)}(?!\w)", name):
+                continue
+            start = "\n".join([*lines[:number], f"{name}{equals and '= 0'}"])
+            parsed += len(start)
+            if parsed > _SEARCH_CHARACTERS:
+                return 0
             with suppress(ValueError, LookupError, TypeError):
-                tree: Any = tomllib.loads("\n".join([*lines[:number], f"{name}{equals and '= 0'}"]))
+                tree: Any = tomllib.loads(start)
                 for part in key:
                     tree = tree[part]
                 return number + 1
-        key = key[:-1]
+        key = key[:-1] if len(text) <= _SEARCH_CHARACTERS else ()
     return 0

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 
 from hpctrain.data.arrays import ArraySamples
-from hpctrain.data.csv_text import read_csv
-from hpctrain.data.files import Root, with_endings
+from hpctrain.data.categories import categories_of, composed, spelling_remark, unified
+from hpctrain.data.csv_text import MAX_COLUMNS, read_csv, require_width
+from hpctrain.data.files import Root, Stream, with_endings
 from hpctrain.data.labels import question_about
 from hpctrain.data.node_copy import Survey, load_once
 from hpctrain.data.partition import hold_out
@@ -21,14 +22,23 @@ from hpctrain.data.table import NamedColumns
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
 
-_MOST_KINDS = 20
-"""So many different words are inputs, and so many whole numbers classes."""
+MAX_CELL_CHARACTERS = 10_000
+MAX_CLASSES = 100_000
+MAX_MAGNITUDE = 1e100
+"""The limit for numbers that are standardized: their squares must add up in float64."""
+_FEW_NUMBERS = 20
+"""A target with up to this many different whole numbers holds classes."""
+_LISTED_CATEGORIES = 20
 _NAMED = 12
 _SHARE = 0.2
 """Held out when neither `test` nor `test_fraction` is given."""
 _NAMELESS = r"Unnamed: \d.*"
 """What pandas calls a column without a name, such as the numbers of rows."""
 _DATE = re.compile(r"\d{1,4}([-/.])\d{1,2}\1\d{1,4}")
+_WITH_UNIT = re.compile(r"[-+]?([^\d.,+#-]{0,8})[-+]?\d[\d.,' \xa0]*(\D{0,8})")
+_LETTER = r"[^\W\d_]"
+_UNITS_ROW = "if the first row holds units or more names, delete it from the file"
+_NA_WORDS = "NA, None and null count as empty unless data.options = { keep_default_na = false }"
 
 
 def load(table: NamedColumns, node: Communicator, seed: int) -> DataSets:
@@ -39,7 +49,7 @@ def load(table: NamedColumns, node: Communicator, seed: int) -> DataSets:
         ConfigError: a key does not fit the columns.
         BackendError: pandas is not installed.
     """
-    shared = load_once(node, lambda: _survey(table))
+    shared = load_once(node, lambda: _survey_in_memory(table))
     arrays, told = shared.arrays, shared.facts
     train, test = (
         ArraySamples(arrays[f"{split}_inputs"], arrays[f"{split}_targets"])
@@ -74,22 +84,32 @@ def files_of(table: NamedColumns) -> dict[str, Path]:
     return found
 
 
+def _survey_in_memory(table: NamedColumns) -> Survey:
+    try:
+        return _survey(table)
+    except MemoryError:
+        raise DataError(
+            f"{table.train}: the table does not fit into this process's memory. Request more "
+            'memory, or convert it to .npy or HDF5 and use data.kind = "arrays"'
+        ) from None
+
+
 def _survey(table: NamedColumns) -> Survey:
     try:
         import pandas
     except ImportError:
         need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
-    files = files_of(table)
+    files, table = files_of(table), _with_composed_names(table)
     path, frames = files["train"], {key: _read(file, table) for key, file in files.items()}
     inputs, targets, left_out = _chosen(table, files, frames)
     whole = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
-    whole = _filled(table, path, whole.replace([np.inf, -np.inf], np.nan))
+    whole, dropped = _filled(table, files, whole)
     held_out = whole.index.get_level_values(0) == "test"
     if held_out.all() or (table.test and not held_out.any()):
         empty = files["train" if held_out.all() else "test"]
-        raise DataError(f"{empty}: has no rows{' without empty cells' * table.drop_empty}")
-    columns = [_parsed(files, whole[name]) for name in targets]
+        raise DataError(f"{empty}: has no rows{f' without empty cells; {dropped}' * bool(dropped)}")
+    columns = [_parsed(table, files, whole[name], table.classes) for name in targets]
     targets_N, told = _understood(table, path, columns, ~held_out)
     real = told["task"] == "regression"
 
@@ -104,14 +124,23 @@ def _survey(table: NamedColumns) -> Survey:
         part[: at_most(len(part), most)] for part, most in zip(rows, limits, strict=True)
     )
 
+    remarks = [dropped, spelling_remark(targets[0], told["classes"])]
     parts, words, texts = [], dict[str, list[str]](), dict[str, str]()
+    n_inputs = len(inputs)
     for name in inputs:
-        column = _parsed(files, whole[name], words=name in table.words)
+        column = _parsed(table, files, whole[name], table.words.get(name, ()))
         if column.dtype != np.float64:
-            words[name] = table.words.get(name) or _few(path, column.iloc[train])
-            texts[name] = f"{', '.join(words[name])}: 0 or 1 each"
+            words[name] = table.words.get(name) or categories_of(path, column.iloc[train])
+            n_inputs += len(words[name]) - 1
+            if n_inputs > MAX_COLUMNS:
+                raise DataError(
+                    f"{path}: with a column for each category of {name} there are more than "
+                    f"{MAX_COLUMNS:,} inputs, the limit; name some columns in data.leave_out"
+                )
+            texts[name] = f"{_listed(words[name], _LISTED_CATEGORIES)}: 0 or 1 each"
             if new := sorted({*column.iloc[test].unique()} - {*words[name]}):
                 texts[name] += f"; held out also {', '.join(new)[:80]}: 0 everywhere"
+            remarks.append(spelling_remark(name, words[name] + new))
             column = pandas.DataFrame({word: column == word for word in words[name]})
         parts.append(column.to_numpy(np.float64).reshape(len(whole), -1))
     inputs_ND, scale = _scaled(table, "", np.concatenate(parts, axis=1), train)
@@ -132,17 +161,36 @@ def _survey(table: NamedColumns) -> Survey:
             shared[name][:] = values
         return {}
 
-    told["columns"] = _described(inputs, texts, targets, left_out)
+    described = [_described(inputs, texts, targets, left_out), *filter(None, remarks)]
+    told["columns"] = "; ".join(described[:_NAMED])
     return Survey({name: (each.shape, each.dtype) for name, each in arrays.items()}, fill, told)
 
 
+def _with_composed_names(table: NamedColumns) -> NamedColumns:
+    """Return the settings with column names in the Unicode form that `_read` gives them."""
+    targets = [table.targets] if isinstance(table.targets, str) else table.targets
+    names = {"targets": targets, "inputs": table.inputs, "leave_out": table.leave_out}
+    words = {composed(name): texts for name, texts in table.words.items()}
+    update = {key: [*map(composed, given)] for key, given in names.items()}
+    return table.model_copy(update={**update, "words": words})
+
+
+def _is_parquet(path: Path) -> bool:
+    """Whether the path is a Parquet file, or a folder of them as Spark and pandas write it."""
+    if not path.is_dir():
+        with Stream(path) as stream:  # PAR1 may also begin a column name
+            return bool(re.match(rb"PAR1[^ -~\t\r\n]", stream.read(5)))
+    parts = (file for file in path.rglob("[!._]*") if file.is_file())
+    if not any(map(_is_parquet, parts)):
+        raise DataError(f"{path}: is a folder without Parquet files; name a CSV or Parquet file")
+    return True
+
+
 def _read(path: Path, table: NamedColumns) -> Any:
-    """A DataFrame whose columns have names without blanks around them."""
+    """A DataFrame whose columns have composed names without blanks around them."""
     import pandas
 
-    with open(path, "rb") as file:
-        parquet = file.read(4) == b"PAR1"
-    if not parquet:
+    if not _is_parquet(path):
         frame = read_csv(path, table.options)
     else:
         try:
@@ -152,11 +200,12 @@ def _read(path: Path, table: NamedColumns) -> Any:
             raise BackendError(need) from None
         except TypeError as error:
             raise ConfigError(f"data.options are those of pandas.read_parquet: {error}") from None
-        except (ValueError, OSError) as error:
+        except (ValueError, OSError, NotImplementedError) as error:
             raise DataError(f"{path}: cannot be read as Parquet: {error}") from None
         if all(frame.index.names):  # such a column is one of the table for other programs
             frame = frame.reset_index()
-    frame.columns = [str(name).strip() for name in frame.columns]
+    require_width(path, len(frame.columns))
+    frame.columns = [composed(str(name).strip()) for name in frame.columns]
     if len(twice := frame.columns[frame.columns.duplicated()]):
         raise DataError(f"{path}: has two columns with the name {twice[0]}; rename one")
     return frame
@@ -167,9 +216,9 @@ def _chosen(
 ) -> tuple[list[str], list[str], list[str]]:
     """Names of inputs and targets, and of what is left out."""
     there = list(frames["train"])
-    targets = [table.targets] if isinstance(table.targets, str) else table.targets
+    targets = list(table.targets)
     nameless = [name for name in there if re.match(_NAMELESS, name)]
-    without = [*table.leave_out, *targets, *nameless]
+    without = {*table.leave_out, *targets, *nameless}
     inputs = table.inputs or [name for name in there if name not in without]
     for key, names in {"targets": targets, "inputs": inputs, "leave_out": table.leave_out}.items():
         for part, frame in frames.items():
@@ -179,59 +228,125 @@ def _chosen(
                     f"{', '.join(list(frame)[:_NAMED])}. Names are in its first line, unless "
                     'data.options say otherwise: { skiprows = 1 }, { names = ["a", "b"] }'
                 )
+    if not targets:
+        raise ConfigError("data.targets: needs at least one column")
     if not inputs or set(inputs) & set(targets):
         raise ConfigError("data.inputs: needs columns that are no targets")
-    return inputs, targets, [name for name in there if name not in inputs + targets]
+    used = {*inputs, *targets}
+    if len(used) < len(inputs) + len(targets):
+        raise ConfigError("data.inputs and data.targets: name each column only once")
+    return inputs, targets, [name for name in there if name not in used]
 
 
-def _filled(table: NamedColumns, path: Path, whole: Any) -> Any:
-    """Rows without empty cells, if that is wanted."""
-    import pandas
-
-    if table.drop_empty:
-        return whole.dropna()
-    counts = whole.isna().sum()
-    if len(empty := counts[counts > 0]):
-        told = ", ".join(f"{name} ({count:,})" for name, count in empty.items())
-        words = not all(map(pandas.api.types.is_numeric_dtype, whole[empty.index].dtypes))
-        raise DataError(
-            f"{path}: empty cells in {told}, of {len(whole):,} rows. data.drop_empty = true leaves "
-            f'out such rows, data.leave_out = ["{empty.index[0]}"] a column'
-            + "; where NA or None is a word: data.options = { keep_default_na = false }"
-            * words
-        )
-    return whole
-
-
-def _parsed(files: Mapping[str, Path], column: Any, *, words: bool = False) -> Any:
-    """Numbers as float64, or words; these in any case where they are known to be some.
+def _filled(table: NamedColumns, files: Mapping[str, Path], whole: Any) -> tuple[Any, str]:
+    """Return the rows without empty or infinite cells, and a remark on the rows that were dropped.
 
     Raises:
-        DataError: something else, such as dates, or numbers in another spelling.
+        DataError: There are such cells and `drop_empty` is off, or a cell is too long.
     """
-    import pandas
-
-    if pandas.api.types.is_numeric_dtype(column) and not words:
-        return column.astype(np.float64)
-    texts = column.astype(str).str.strip()
-    numbers = pandas.to_numeric(texts, errors="coerce")
-    if words or (numbers.isna().all() and texts.str.contains(r"[^\W\d_]").all()):
-        return texts
-    if numbers.notna().all():
-        return numbers.astype(np.float64)
-    odd = max(texts[numbers.isna()].unique(), key=len)
+    infinite, empty = whole.isin([np.inf, -np.inf]), whole.isna()
+    text_columns = whole.select_dtypes(exclude=["number", "bool"]).columns
+    for name in text_columns:
+        lengths = whole[name].astype(str).str.strip().str.len()
+        if lengths.max() > MAX_CELL_CHARACTERS:
+            raise DataError(
+                f"{files[lengths.idxmax()[0]]}: a cell of {name} is longer than "
+                f"{MAX_CELL_CHARACTERS:,} characters, the limit; check its quotes, or add the "
+                "column to data.leave_out"
+            )
+        empty[name] |= lengths == 0
+    unusable = empty | infinite
+    rows = unusable.any(axis=1)
+    if not rows.any():
+        return whole, ""
+    causes = " and ".join(
+        f"{kind} in {_listed([f'{name} ({n:,})' for name, n in counts.items() if n], _NAMED)}"
+        for kind, counts in (("empty cells", empty.sum()), ("infinite values", infinite.sum()))
+        if counts.any()
+    )
+    hint = ""
+    if table.options.get("keep_default_na", True) and empty[text_columns].any(axis=None):
+        hint = f"; {_NA_WORDS}"
+    if table.drop_empty:
+        return whole[~rows], f"dropped {rows.sum():,} of {len(whole):,} rows for {causes}{hint}"
+    if rows.iloc[0] and rows.sum() == 1 and len(text_columns) == len(whole.columns):
+        hint = f"; {_UNITS_ROW}{hint}"
+    name = unusable.any().idxmax()
+    column = "" if name in table.targets else f', data.leave_out = ["{name}"] a column'
     raise DataError(
-        f'{files[(texts == odd).idxmax()[0]]}: {column.name} holds "{odd[:40]}", which is no '
-        f'number. {_remedy(odd)}data.leave_out = ["{column.name}"] takes the other columns'
+        f"{files[rows.idxmax()[0]]}: {causes}, of {len(whole):,} rows. data.drop_empty = true "
+        f"leaves out such rows{column}{hint}"
     )
 
 
+def _parsed(
+    table: NamedColumns, files: Mapping[str, Path], column: Any, known: Sequence[str]
+) -> Any:
+    """Return a column as float64 numbers, or as texts in the spelling of the `known` categories.
+
+    Raises:
+        DataError: It holds something else, such as dates or numbers in another format.
+    """
+    import pandas
+
+    name, numbers = column.name, column
+    words = name in table.words and name not in table.targets
+    if words or not pandas.api.types.is_numeric_dtype(column):
+        texts = column.astype(str).str.strip()
+        numbers = pandas.to_numeric(texts, errors="coerce")
+        is_word = numbers.isna() & texts.str.contains(_LETTER)
+        if words or is_word.all():
+            return unified(texts, known)
+        if numbers.isna().any():
+            _refuse_mixture(table, files, texts, numbers.notna(), is_word)
+    numbers = numbers.astype(np.float64)
+    limit = MAX_MAGNITUDE if table.standardise else float(np.finfo(np.float32).max)
+    if (sizes := np.abs(numbers.to_numpy())).max() > limit:
+        row = sizes.argmax()
+        raise DataError(
+            f"{files[numbers.index[row][0]]}: {name} holds {numbers.iloc[row]:g}, and the limit is "
+            f"{limit:.2g}; correct the value, or use a larger unit"
+        )
+    return numbers
+
+
+def _refuse_mixture(
+    table: NamedColumns, files: Mapping[str, Path], texts: Any, is_number: Any, is_word: Any
+) -> NoReturn:
+    """Raise the error for a column that holds neither only numbers nor only words."""
+    name = texts.name
+    if is_word.mean() > 0.5:
+        odd = texts[~is_word].iloc[0]
+        problem = f"among words. {_as_empty(odd)}"
+        if name not in table.targets:
+            problem += f'data.words = {{ "{name}" = [...] }} lists its categories; '
+    else:
+        odd = max(texts[~is_number].unique(), key=len)
+        problem = f"which is no number. {_remedy(odd)}"
+        if is_number.iloc[1:].all() and _as_empty(odd) in problem:
+            problem += f"{_UNITS_ROW}; "
+    if name not in table.targets:
+        problem += f'data.leave_out = ["{name}"] takes the other columns'
+    file = files[(texts == odd).idxmax()[0]]
+    raise DataError(f'{file}: {name} holds "{odd[:40]}", {problem.rstrip("; ")}')
+
+
+def _as_empty(odd: str) -> str:
+    return f'data.options = {{ na_values = ["{odd[:40]}"] }} if that stands for an empty cell; '
+
+
 def _remedy(odd: str) -> str:
-    """The option with which pandas reads a number that is spelled otherwise."""
+    """Say how a number in another format can be read: by an option of pandas where there is one."""
     if _DATE.match(odd):
-        return ""
-    if not re.fullmatch(r"[-+]?\d+[.,' \xa0][\d.,' \xa0]*", odd):
-        return f'data.options = {{ na_values = ["{odd[:40]}"] }} if that stands for an empty cell; '
+        return "Convert dates to numbers, such as a year and a month; "
+    if any(character.isdigit() and not character.isascii() for character in odd):
+        return "Write it with the digits 0 to 9; "
+    if re.search(r"\d[\xa0\u202f\u2019]\d{3}", odd):  # pandas takes only ASCII for `thousands`
+        return "Save the numbers without the separator between thousands; "
+    if not re.fullmatch(r"[-+]?\d+[.,' ][\d.,' ]*", odd):
+        if (match := _WITH_UNIT.fullmatch(odd)) and (unit := match[1].strip() or match[2].strip()):
+            return f'Remove "{unit}" from the cells; in a spreadsheet, format them as numbers; '
+        return _as_empty(odd)
     marks = re.findall(r"\D", odd.lstrip("-+"))
     thousands, decimal = f'thousands = "{marks[0]}"', f'decimal = "{marks[-1]}"'
     if marks[-1] == "." or marks.count(marks[-1]) > 1:
@@ -245,17 +360,6 @@ def _remedy(odd: str) -> str:
     return f"data.options = {options} reads such numbers; "
 
 
-def _few(path: Path, column: Any) -> list[str]:
-    """The different words of a column's training rows, by the alphabet."""
-    kinds = sorted(column.unique())
-    if len(kinds) > _MOST_KINDS:
-        raise DataError(
-            f"{path}: {column.name} holds {len(kinds):,} different texts in training rows, as "
-            f'"{kinds[0][:40]}"; data.leave_out = ["{column.name}"] takes the other columns'
-        )
-    return kinds
-
-
 def _understood(
     table: NamedColumns, path: Path, columns: list[Any], of_train: np.ndarray
 ) -> tuple[np.ndarray, dict[str, Any]]:
@@ -267,7 +371,7 @@ def _understood(
     values = columns[0].to_numpy()
     kinds, classes = np.unique(values, return_inverse=True)
     there = np.unique(values[of_train])
-    few = len(there) <= min(_MOST_KINDS, of_train.sum() // 4) and not (words or (there % 1).any())
+    few = len(there) <= min(_FEW_NUMBERS, of_train.sum() // 4) and not (words or (there % 1).any())
     few |= bool(words or table.classes)
     task = table.task or ("classification" if len(columns) == 1 and few else "regression")
     if task == "regression":
@@ -281,14 +385,20 @@ def _understood(
         return values, told | {"task": task}
     if len(columns) > 1:
         raise ConfigError("data.targets: a classification has one column")
+    if len(kinds) > MAX_CLASSES:
+        raise DataError(
+            f"{path}: {columns[0].name} holds {len(kinds):,} classes, and the limit is "
+            f"{MAX_CLASSES:,}; check data.targets and data.task"
+        )
     names = [str(kind) if words else f"{kind:.15g}" for kind in kinds]
     if table.classes:
-        if new := [name for name in names if name not in table.classes]:
+        places = {name: place for place, name in reversed([*enumerate(table.classes)])}
+        if new := [name for name in names if name not in places]:
             raise DataError(
                 f"{path}: {columns[0].name} holds {new[0][:40]}, and data.classes are "
                 f"{', '.join(table.classes)[:80]}"
             )
-        classes = np.array([table.classes.index(name) for name in names])[classes]
+        classes = np.array([places[name] for name in names])[classes]
         names = table.classes
     elif len(kinds) == 1:
         raise DataError(f"{path}: {columns[0].name} is {names[0]} in every row: nothing to learn")
@@ -319,12 +429,16 @@ def _scaled(
     return (values_ND - mean_D) / std_D, {f"{of}mean": mean_D.tolist(), f"{of}std": std_D.tolist()}
 
 
+def _listed(names: list[str], count: int) -> str:
+    more = f" and {len(names) - count:,} more" if len(names) > count else ""
+    return ", ".join(names[:count]) + more
+
+
 def _described(
     inputs: list[str], texts: dict[str, str], targets: list[str], left_out: list[str]
 ) -> str:
     """What was understood, for people."""
     told = [f"{n} ({texts[n]})" if n in texts else n for n in inputs]
-    more = f" and {len(told) - _NAMED:,} more" if len(told) > _NAMED else ""
-    text = f"{', '.join(targets)} from {', '.join(told[:_NAMED])}{more}"
+    text = f"{_listed(targets, _NAMED)} from {_listed(told, _NAMED)}"
     left = [re.sub(_NAMELESS, "a column without a name", name) for name in left_out[:_NAMED]]
     return text + (f"; left out: {', '.join(left)}" if left else "")

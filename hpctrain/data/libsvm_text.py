@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.data.files import Stream, without_mark
+from hpctrain.data.text_limits import limited_chunks
 from hpctrain.errors import DataError
 
 _NUMBER = rb"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
@@ -17,7 +18,7 @@ _NUMBER = rb"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
 _LINE = re.compile(rb"\s*" + _NUMBER + rb"(?:\s+\d+:" + _NUMBER + rb")*\s*")
 _PAIR = re.compile(rb"\d+:" + _NUMBER)
 
-_MOST_FEATURES = 2**31 - 1
+MAX_FEATURES = 2**31 - 1
 _COUNTS_FROM_0 = (
     ", but the first feature has index 1; set data.first_index = 0 if the file counts from 0"
 )
@@ -90,8 +91,9 @@ def read_examples(path: Path, *, first_index: int, n_features: int | None) -> Ex
 
 def _blocks(stream: Stream) -> Iterator[tuple[int, list[bytes]]]:
     """Number of the first line, and lines, piece by piece of a file."""
-    number, rest = 1, [without_mark(stream.path, stream.read())]
-    for piece in stream.chunks():
+    chunks = limited_chunks(stream)
+    number, rest = 1, [without_mark(stream.path, next(chunks, b""))]
+    for piece in chunks:
         head, newline, tail = piece.rpartition(b"\n")
         if newline:
             lines = b"".join([*rest, head]).split(b"\n")
@@ -127,12 +129,13 @@ def _parse(
         raise DataError(f"{path}: line {numbers[wrong[0]]}: label {label} is too large for float32")
     follows = np.ones(len(indices), bool)  # an entry of the same line
     follows[before[entries > 0]] = False
-    end = first_index + (n_features or _MOST_FEATURES)
+    end = first_index + (n_features or MAX_FEATURES)
     allowed = f"data.n_features = {n_features} (counted from {first_index})"
+    limit = f"all that can be: the limit is {MAX_FEATURES:,} features"
     for bad, why in (
         (follows & (np.diff(indices, prepend=0) <= 0), " is not the highest yet: they must ascend"),
         (indices < first_index, _COUNTS_FROM_0),
-        (indices >= end, f" is beyond {allowed if n_features else 'all that can be'}"),
+        (indices >= end, f" is beyond {allowed if n_features else limit}"),
         (np.abs(values) > _LARGEST, " has a value that is too large for float32"),
     ):
         if bad.any():

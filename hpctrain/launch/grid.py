@@ -10,8 +10,10 @@ from pathlib import Path
 
 from hpctrain.errors import UsageError
 
-MOST = 1000
+MAX_RUNS = 1000
 """More tasks than this no scheduler takes by default."""
+MAX_NAME_BYTES = 255
+"""The limit of file systems for the name of a folder."""
 
 
 @dataclass(frozen=True)
@@ -24,8 +26,20 @@ class Variant:
     """Each table.key=value."""
 
     def folder(self, out: Path) -> Path:
-        """Of this run, where those of the grid begin with `out`. Local, pure."""
-        return out.with_name(f"{out.name}-{self.name}") if self.name else out
+        """Of this run, where those of the grid begin with `out`. Local, pure.
+
+        Raises:
+            UsageError: The folder's name would be too long.
+        """
+        if not self.name:
+            return out
+        name = f"{out.name}-{self.name}"
+        if len(name.encode("utf-8", "replace")) > MAX_NAME_BYTES:
+            raise UsageError(
+                f"the run folder {name[:60]}... has a name of more than {MAX_NAME_BYTES} bytes, "
+                "the limit; give --grid fewer keys or shorter values, or a shorter --out"
+            )
+        return out.with_name(name)
 
 
 def expand(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[Variant, ...]:
@@ -54,8 +68,9 @@ def expand(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[Variant, ...
     count = 1
     for values_of_key in axes.values():
         count *= len(values_of_key)
-    if count > MOST:
-        raise UsageError(f"--grid: {count:,} runs; at most {MOST:,} in one go")
+    if count > MAX_RUNS:
+        runs = f"{count:,}" if count < 10**18 else "too many"
+        raise UsageError(f"--grid: {runs} runs; at most {MAX_RUNS:,} in one go")
     last = [key.rpartition(".")[2] for key in axes]
     short = {key: end if last.count(end) == 1 else key for key, end in zip(axes, last, strict=True)}
     variants = []

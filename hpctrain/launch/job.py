@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hpctrain.errors import UsageError
-from hpctrain.launch.grid import Variant
-from hpctrain.launch.options import JobOptions
+from hpctrain.launch.grid import MAX_RUNS, Variant
+from hpctrain.launch.options import JobOptions, require_count
 from hpctrain.launch.site import GPU_KIND, VARIABLE
 from hpctrain.runs.schedulers.ask import CHAIN_VARIABLES
 from hpctrain.runs.schedulers.scheduler import Continue
@@ -25,10 +25,11 @@ from hpctrain.units import limit_seconds, seconds
 
 NAME = r"[A-Za-z][A-Za-z0-9._-]{0,63}"
 _MEMORY = r"(\d{1,9})(?:\s?([KMGT])(?:i?B)?)?"
-_SHORTEST_S, _LONGEST_S = 60, 366 * 86400
+MAX_TIME_DAYS = 366
+MAX_LEAD_S = 65534
+"""SLURM keeps the lead of a signal in 16 bits."""
+_SHORTEST_S = 60
 _LEAD_S = 300
-_LONGEST_LEAD_S = 65535
-_MOST_SEEDS = 1000
 _RESERVED = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", *CHAIN_VARIABLES)
 
 
@@ -101,20 +102,18 @@ class Job(JobOptions):
         """Check everything once, so that no renderer has to."""
         _match("--name", self.name, NAME, "a letter, then up to 63 letters, digits, '.', '_', '-'")
         self.check()
-        for option, value, least in (
-            ("--ranks-per-node", self.ranks_per_node, 1),
-            ("--gpus-per-node", self.gpus_per_node, 0),
-        ):
-            if not least <= value < 1_000_000:
-                raise UsageError(f"{option} {value}: must be {least} or more")
+        require_count("--gpus-per-node", self.gpus_per_node, 0)
+        require_count("--ranks-per-node", self.ranks_per_node, 1)
         if self.at_least > self.nodes:
             raise UsageError(f"--at-least {self.at_least}: must be at most --nodes {self.nodes}")
-        if not _SHORTEST_S <= self.limit_s <= _LONGEST_S:
-            raise UsageError(f"--time {self.limit_s} s: must be between 1 minute and 366 days")
-        if self.lead_s and not 1 <= self.lead_s < min(self.limit_s, _LONGEST_LEAD_S):
+        if not _SHORTEST_S <= self.limit_s <= MAX_TIME_DAYS * 86400:
+            raise UsageError(
+                f"--time {self.limit_s} s: must be between 1 minute and {MAX_TIME_DAYS} days"
+            )
+        if self.lead_s and not 1 <= self.lead_s <= min(self.limit_s - 1, MAX_LEAD_S):
             raise UsageError(
                 f"--signal-lead {self.lead_s} s: must be shorter than --time ({self.limit_s} s) "
-                f"and than {_LONGEST_LEAD_S} s"
+                f"and at most {MAX_LEAD_S:,} s"
             )
         for text in self.directives:
             if not text.startswith("-") or not text.isprintable():
@@ -131,8 +130,8 @@ class Job(JobOptions):
             raise UsageError("a value holds a NUL byte, which no command can be given")
         if not self.out:
             raise UsageError("an empty path: give a folder")
-        if len(set(self.seeds)) < len(self.seeds) or len(self.seeds) > _MOST_SEEDS:
-            raise UsageError(f"--seeds: each seed once, and at most {_MOST_SEEDS}")
+        if len(set(self.seeds)) < len(self.seeds) or len(self.seeds) > MAX_RUNS:
+            raise UsageError(f"--seeds: each seed once, and at most {MAX_RUNS}")
         own = [text for text in self.settings if text.partition("=")[0].strip() == "seed"]
         if self.seeds and own:
             raise UsageError(f"--seeds and --set {own[0]}: give one of the two")
@@ -199,7 +198,8 @@ def parse_limit(text: str) -> int:
         with suppress(ValueError):
             return int(parse(text))
     raise UsageError(
-        f"--time {text}: no time limit; write 30m, 4h, 2d, H:M:S, M:S, D-H, D-H:M or D-H:M:S"
+        f"--time {text}: no time limit; write 30m, 4h, 2d, H:M:S, M:S, D-H, D-H:M or D-H:M:S, "
+        f"up to {MAX_TIME_DAYS} days"
     )
 
 
@@ -213,10 +213,10 @@ def parse_seeds(text: str) -> tuple[int, ...]:
     for part in text.split(",") if text else ():
         match = re.fullmatch(r"\s*(\d{1,10})(?:-(\d{1,10}))?\s*", part)
         first, last = (int(match[1]), int(match[2] or match[1])) if match else (1, 0)
-        if not first <= last < 2**32 or last - first >= _MOST_SEEDS:
+        if not first <= last < 2**32 or len(seeds) + last - first >= MAX_RUNS:
             raise UsageError(
                 f"--seeds {text}: numbers and ranges below 2**32, as in 1,2,3 or 0-4, at most "
-                f"{_MOST_SEEDS}"
+                f"{MAX_RUNS}"
             )
         seeds += range(first, last + 1)
     return tuple(seeds)
@@ -261,7 +261,7 @@ def parse_gpus(text: str) -> tuple[str, int]:
     Raises:
         UsageError: it is neither.
     """
-    found = re.fullmatch(rf"(?:({GPU_KIND}):)?(\d{{1,6}})", text.strip())
+    found = re.fullmatch(rf"(?:({GPU_KIND}):)?(\d{{1,99}})", text.strip())
     if not found:
         raise UsageError(f"--gpus-per-node {text}: a number, or a kind and a number: 4, a100:4")
     return found[1] or "", int(found[2])
@@ -275,7 +275,9 @@ def parse_memory(text: str) -> str:
     """
     found = re.fullmatch(_MEMORY, text.strip(), re.IGNORECASE)
     if not found:
-        raise UsageError(f"--mem {text!r}: a number and K, M, G or T; 0: all there is")
+        raise UsageError(
+            f"--mem {text!r}: a number and K, M, G or T, with up to 9 digits; 0: all there is"
+        )
     if found[2] is None and int(found[1]):
         raise UsageError(f"--mem {text}: write {text.strip()}G or {text.strip()}M; 0: all there is")
     return f"{found[1]}{found[2].upper()}" if found[2] else "0"

@@ -16,6 +16,10 @@ from typing import Annotated, Any, get_args, get_type_hints
 
 from hpctrain.errors import UsageError
 
+MAX_COUNT = 999_999
+"""The limit for options that count nodes, ranks, cores, GPUs or attempts."""
+MAX_WORD = 128
+"""The limit for the characters of a queue, an account, a QOS or a constraint."""
 _NAMES = "letters, digits, and any of _ . , @ + / -"
 
 
@@ -48,7 +52,7 @@ class JobOptions:
         Option(
             "The SLURM partition or PBS queue.",
             also="--partition -p",
-            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+-]{0,127}",
+            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+-]*",
             allowed="letters, digits, and any of _ . , @ + -",
         ),
     ] = ""
@@ -57,7 +61,7 @@ class JobOptions:
         Option(
             "The account that is charged.",
             also="-A",
-            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]{0,127}",
+            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*",
             allowed=_NAMES,
         ),
     ] = ""
@@ -65,7 +69,7 @@ class JobOptions:
         str,
         Option(
             "Quality of service.",
-            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]{0,127}",
+            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*",
             allowed=_NAMES,
             only="slurm",
         ),
@@ -75,7 +79,7 @@ class JobOptions:
         Option(
             "Features that nodes must have.",
             metavar="a100",
-            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,=&|*()\[\]+-]{0,127}",
+            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,=&|*()\[\]+-]*",
             allowed="features of nodes, such as a100, or gpu&ib",
             only="slurm",
         ),
@@ -112,10 +116,13 @@ class JobOptions:
         """
         for row in rows(JobOptions):
             value, option = getattr(self, row.name), row.option
-            if option.least is not None and not option.least <= value < 1_000_000:
-                raise UsageError(f"{row.flag} {value}: must be {option.least} or more")
-            if value and option.pattern and not re.fullmatch(option.pattern, value):
-                raise UsageError(f"{row.flag} {value!r}: {option.allowed}")
+            if option.least is not None:
+                require_count(row.flag, value, option.least)
+            if not (value and option.pattern):
+                continue
+            if len(value) > MAX_WORD or not re.fullmatch(option.pattern, value):
+                too_long = f"; at most {MAX_WORD} characters" if len(value) > MAX_WORD else ""
+                raise UsageError(f"{row.flag} {value!r}: {option.allowed}{too_long}")
 
     def unknown_to(self, scheduler: str) -> str | None:
         """An option that is given and that only another scheduler has, as typed; else None."""
@@ -215,6 +222,16 @@ class Row:
     def flag(self) -> str:
         """As it is typed."""
         return f"--{self.name.replace('_', '-')}"
+
+
+def require_count(flag: str, value: int, least: int) -> None:
+    """Refuse a count below `least` or above `MAX_COUNT`. Local, pure.
+
+    Raises:
+        UsageError: The message names the option and both limits.
+    """
+    if not least <= value <= MAX_COUNT:
+        raise UsageError(f"{flag} {value}: must be between {least} and {MAX_COUNT:,}")
 
 
 def rows(*tables: type) -> Iterator[Row]:

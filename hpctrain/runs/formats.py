@@ -14,6 +14,7 @@ from pathlib import Path
 from hpctrain import __version__
 from hpctrain.errors import require_format
 from hpctrain.runs.recording.backwards import newest_first
+from hpctrain.runs.small_files import read_small
 
 FORMATS = {
     "config.toml": 1,
@@ -49,11 +50,11 @@ def format_of(path: Path, name: str) -> object:
     """
     try:
         if name.endswith(".toml"):
-            return signed_format(path.read_text("utf-8-sig"))
+            return signed_format(read_small(path).decode("utf-8-sig"))
         if name.endswith(".jsonl"):
             text = next((line for _, line in newest_first(path) if line.endswith(b"\n")), b"{}")
         else:
-            text = path.read_bytes()
+            text = read_small(path)
         return json.loads(text).get("format")
     except (OSError, ValueError, AttributeError, RecursionError):
         return None

@@ -6,21 +6,37 @@ import hashlib
 import os
 import re
 import unicodedata
+from pathlib import Path
 
 NAME = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"
 """Names that are given."""
 
 
-def name_for(stem: str) -> str:
-    """The name of a run after its configuration file's, whatever that is. Local.
+def name_for(stem: str, runs: Path = Path("runs")) -> str:
+    """Make a run's name, in ASCII, of any text, such as the stem of its configuration file. Local.
 
-    One that had to change much ends in a mark of the whole stem, so that files with different names
-    make different folders.
+    A name that had to change much ends in a hash of the whole text, so that different texts make
+    different folders. Both Unicode forms of an accent give the same name, except where `runs`
+    already has a folder that release 0.2.0 or earlier named after the decomposed form.
     """
+    name, as_written = _in_ascii(unicodedata.normalize("NFC", stem)), _in_ascii(stem)
+    if name != as_written:
+        for path in runs.glob(f"{as_written}*"):
+            rest = path.name.removeprefix(as_written)
+            if rest[:1] in ("", "-", ".") and not path.name.startswith(name):
+                return as_written
+    return name
+
+
+def _in_ascii(stem: str) -> str:
     name = "".join(c if c.isalnum() or c in "._-" else "-" for c in stem)
     if re.match(NAME, name):
         return name
     plain = unicodedata.normalize("NFKD", stem).encode("ascii", "ignore").decode()
     words = re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("._-")[:50]
-    mark = hashlib.sha256(os.fsencode(stem)).hexdigest()[:6]
+    try:
+        encoded = os.fsencode(stem)
+    except UnicodeEncodeError:  # a name from a TOML file, under an ASCII locale
+        encoded = stem.encode("utf-8", "surrogatepass")
+    mark = hashlib.sha256(encoded).hexdigest()[:6]
     return "-".join(filter(None, ["" if words[:1].isalpha() else "run", words, mark]))

@@ -1,0 +1,77 @@
+"""The categories of a text column: which spellings are the same, and how many there may be."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from hpctrain.errors import DataError
+
+MAX_CATEGORIES = 1000
+_FEW = 20
+"""Up to this number, any texts count as categories; more could be identifiers or dates."""
+_ROWS_PER_CATEGORY = 4
+_LISTED_SPELLINGS = 3
+
+
+def composed(text: str) -> str:
+    """Return the text in Unicode's NFC form, where a letter and its accent are one character."""
+    return unicodedata.normalize("NFC", text)
+
+
+def unified(column: Any, known: Sequence[str] = ()) -> Any:
+    """Give texts that differ only in the Unicode form of their accents the same spelling. Local.
+
+    Args:
+        column: A pandas Series of texts.
+        known: Categories from the configuration. They keep their spelling, since a trained model
+            has an input or output for each. Other texts are composed.
+    """
+    exact, by_form = set(known), {composed(text): text for text in known}
+    spellings = {
+        text: text if text in exact else by_form.get(composed(text), composed(text))
+        for text in column.unique()
+    }
+    return column.map(spellings)
+
+
+def categories_of(path: Path, column: Any) -> list[str]:
+    """Return the different texts of a column's training rows in sorted order. Local.
+
+    Raises:
+        DataError: There are too many, or they look like identifiers, dates or quantities.
+    """
+    texts = sorted(column.unique())
+    if len(texts) > MAX_CATEGORIES:
+        reason = f"the limit is {MAX_CATEGORIES:,} categories"
+    elif len(texts) > max(_FEW, len(column) // _ROWS_PER_CATEGORY):
+        reason = "they repeat too rarely to be categories, unless data.words lists them"
+    elif len(texts) > _FEW and all(re.search(r"\d", text) for text in texts):
+        reason = "they look like dates or quantities, not categories, unless data.words lists them"
+    else:
+        return texts
+    raise DataError(
+        f"{path}: {column.name} holds {len(texts):,} different texts in training rows, as "
+        f'"{texts[0][:40]}"; {reason}. data.leave_out = ["{column.name}"] uses the other columns'
+    )
+
+
+def spelling_remark(name: str, texts: Iterable[str]) -> str:
+    """Name texts that differ only in case, width, spaces, invisible characters or a final period.
+
+    Local. The result is "" if there are none.
+    """
+    groups: dict[str, list[str]] = {}
+    for text in sorted(set(texts)):
+        plain = " ".join(unicodedata.normalize("NFKC", text).casefold().split())
+        groups.setdefault("".join(filter(str.isprintable, plain)).rstrip("."), []).append(text)
+    similar = [group for group in groups.values() if len(group) > 1]
+    if not similar:
+        return ""
+    listed = ", ".join(
+        " and ".join(repr(text[:40]) for text in group) for group in similar[:_LISTED_SPELLINGS]
+    )
+    return f"check the spelling in {name}: {listed} count as different categories"

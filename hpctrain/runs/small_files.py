@@ -1,0 +1,63 @@
+"""Reads files that must fit into memory, up to a size limit (docs/limits.md). No torch, no MPI."""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+from typing import BinaryIO
+
+from hpctrain.errors import DataError
+from hpctrain.units import memory_text
+
+MAX_JSON_BYTES = 64 << 20
+"""The limit for a JSON file, and for one line of a JSON Lines file."""
+_CHUNK_BYTES = 1 << 20
+
+
+class RefusedFile(OSError, DataError):
+    """A file is too large or is not a regular file. As an OSError it counts as unreadable."""
+
+
+def open_file(path: Path, *, pipe: bool = False) -> BinaryIO:
+    """Open a regular file for reading, without waiting for a device or a named pipe. Local.
+
+    Args:
+        path: The file.
+        pipe: Whether a pipe is accepted too. One without a writer reads as empty.
+
+    Raises:
+        RefusedFile: The path names a device, a socket or a pipe that is not accepted.
+        OSError: The file is missing or cannot be read.
+    """
+    mode = os.stat(path).st_mode
+    if pipe and stat.S_ISFIFO(mode):
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        os.set_blocking(descriptor, True)
+        return open(descriptor, "rb")
+    if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):  # `open` reports a folder
+        raise RefusedFile(f"{path}: is a device, pipe or socket; it must be a regular file")
+    return open(path, "rb")
+
+
+def read_small(path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = False) -> bytes:
+    """Read a whole file of at most `max_bytes`. Local. `pipe` is as for `open_file`.
+
+    Raises:
+        RefusedFile: The file is larger, is not a regular file, or is an empty pipe.
+        OSError: The file is missing or cannot be read.
+    """
+    content = bytearray()
+    with open_file(path, pipe=pipe) as file:
+        state = os.fstat(file.fileno())
+        while max(state.st_size, len(content)) <= max_bytes:
+            if chunk := file.read(_CHUNK_BYTES):
+                content += chunk
+            elif not content and stat.S_ISFIFO(state.st_mode):
+                raise RefusedFile(f"{path}: is a pipe that nothing writes to; give a regular file")
+            else:
+                return bytes(content)
+    raise RefusedFile(
+        f"{path}: is larger than {memory_text(max_bytes)}, the limit for such a file; check that "
+        "it is the right file"
+    )
