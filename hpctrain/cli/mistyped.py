@@ -46,7 +46,7 @@ def answer(error: Any, words: Sequence[str]) -> str:
     said = said.replace(
         "Input should be a valid integer, unable to parse string as an integer",
         "must be a whole number",
-    )
+    ).replace("Input should be less than or equal to", "must be at most")
     context = getattr(error, "ctx", None)
     where = context.command_path if context else "hpctrain"
     option = getattr(error, "option_name", "")

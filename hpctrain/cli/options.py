@@ -1,4 +1,4 @@
-"""Options of a command from tables of `launch/options.py`."""
+"""Options of a command from tables of `launch/options.py`, and limits that commands share."""
 
 from __future__ import annotations
 
@@ -9,6 +9,11 @@ from typing import Annotated
 import typer
 
 from hpctrain.launch.options import JobOptions, Row, rows
+
+MAX_LOCAL_RANKS = 1024
+"""The limit for ranks that a command starts on this machine."""
+MAX_PLANNED_RANKS = 65_536
+MAX_INTERVAL_S = 86_400
 
 
 def takes(*tables: type) -> Callable[[Callable[..., None]], Callable[..., None]]:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import difflib
-import re
-import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, get_origin
+from unicodedata import normalize
 
 from pydantic import BaseModel, ValidationError
 
@@ -136,19 +135,15 @@ def explain(
     return f"{origin}: {dotted} = {_shown(given)}: {_rule(error, given, message)}"
 
 
-def _shown(value: Any) -> str:
-    return shortened(toml_value(value))
-
-
 def nearest(given: object, allowed: Sequence[str]) -> str:
     """The end of a message about a name that is not among `allowed`. Local."""
+    given = normalize("NFKC", shortened(str(given))).strip(" .,;")
     plain = {name.casefold(): name for name in allowed}
-    text = unicodedata.normalize("NFKC", shortened(str(given))).strip(" .,;")
-    word = text.casefold()
-    module, _, name = text.rpartition(".")
+    word = str(given).casefold()
+    module, dot, name = str(given).rpartition(".")
     if VALUES.get(word) in plain:
         near = [VALUES[word]]
-    elif re.match(PATTERN, f"{module}:{name}") and any(":" in one for one in allowed):
+    elif dot and any(":" in one for one in allowed):
         near = [f"{module}:{name}"]
     else:
         near = [plain[one] for one in difflib.get_close_matches(word, plain, n=1)]
@@ -234,6 +229,10 @@ def _rule(error: Any, given: Any, message: str) -> str:
         elif kind == "list_type" and not isinstance(given, str | dict):
             better = [given]
     return rule if better is None else f"{rule}; write {toml_value(better)}"
+
+
+def _shown(value: Any) -> str:
+    return shortened(toml_value(value))
 
 
 def locate(

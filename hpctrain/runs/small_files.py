@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
@@ -11,7 +12,7 @@ from hpctrain.errors import DataError
 from hpctrain.units import memory_text
 
 MAX_JSON_BYTES = 64 << 20
-"""The limit for a JSON file, and for one line of a JSON Lines file."""
+"""The limit for a JSON file, and for one line of a metrics log or a rank's log."""
 _CHUNK_BYTES = 1 << 20
 
 
@@ -38,6 +39,26 @@ def open_file(path: Path, *, pipe: bool = False) -> BinaryIO:
     if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):  # `open` reports a folder
         raise RefusedFile(f"{path}: is a device, pipe or socket; it must be a regular file")
     return open(path, "rb")
+
+
+def read_lines(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the remaining lines of an open file. Local.
+
+    Raises:
+        RefusedFile: A line is too long.
+    """
+    while line := file.readline(MAX_JSON_BYTES + 1):
+        require_short_line(file, len(line))
+        yield line
+
+
+def require_short_line(file: BinaryIO, n_bytes: int) -> None:
+    """Raise `RefusedFile` if a line of this length is beyond the limit. Local."""
+    if n_bytes > MAX_JSON_BYTES:
+        raise RefusedFile(
+            f"{file.name}: a line is longer than {memory_text(MAX_JSON_BYTES)}, the limit, so the "
+            "file is damaged; delete that line or the file"
+        )
 
 
 def read_small(path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = False) -> bytes:

@@ -12,8 +12,10 @@ import pandas
 import pytest
 from data_files import load, load_on
 
+from hpctrain.config.complete import as_begun
 from hpctrain.config.read import from_mapping
 from hpctrain.config.read import load as read_file
+from hpctrain.config.toml_text import tree_to_toml
 from hpctrain.data import NamedColumns
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.start import run_on
@@ -242,3 +244,125 @@ def test_a_price_is_learnt_at_the_first_try_and_its_error_is_in_its_unit(tmp_pat
         np.sqrt(2 * results["loss"])
         * read_file(tmp_path / "run/config.toml").run.data.target_std[0]
     )
+
+
+NAMED_ROWS = "name," + NAMES + "".join(f"{'n' * (n + 2)},{n}.5,{7 - n},{n}00\n" for n in range(6))
+
+
+@pytest.mark.parametrize(
+    "last", ["Total,18,27,1500", "Summe,18,27,1500", ",18,27,1500", "Alle,,,1500", "Mean,3,4.5,250"]
+)
+def test_a_totals_row_is_refused_in_a_small_table_of_names(last, tmp_path):
+    given = saved(tmp_path, NAMED_ROWS + last) | {"leave_out": ["name"]}
+    with pytest.raises(DataError, match="sums.* nrows = 6 } leaves it out, 7 keeps it"):
+        load(NamedColumns(**given))
+    assert rows_of(load(NamedColumns(**given, options={"nrows": 6})))[-1] == pytest.approx(
+        [5.5, 2, 500]
+    )
+
+
+def test_one_number_that_equals_a_sum_makes_no_totals_row(tmp_path):
+    given = saved(tmp_path, NAMED_ROWS + "last,18,1,50") | {"leave_out": ["name"]}
+    assert rows_of(load(NamedColumns(**given)))[-1] == pytest.approx([18, 1, 50], rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (NAMES + each("{1},{2},${3}\n"), r'Remove "\$" from the cells; .* as numbers$'),
+        (NAMES + each("{1}%,{2},{3}\n"), 'Remove "%" from the cells'),
+        (PLAIN + "inf,1,2\n", r"csv: infinite values in size \(1\), of 41 rows"),
+        (PLAIN + "#DIV/0!,1,2\n3,1,2\n", r'na_values = \["#DIV/0!"\]'),
+        (PLAIN + " ,1,2\n3,1,2\n", r"empty cells in size \(1\)"),
+        (NAMES + each("{1},{2},1\xa0{0:03}\n"), "without the separator between thousands"),
+        (NAMES + "m2,years,EUR\n" + PLAIN[len(NAMES) :], "if the first row holds units"),
+        (NAMES + "1,?,2\n" + each("{1},old,{3}\n"), r'age holds "\?", among words'),
+        ("size;price\n1;950\n2;1.200\n3;1.450\n", r"1\.200, which can be read in two ways"),
+        (f"```csv\n{PLAIN}```\n", "Markdown code fence"),
+        (PLAIN.encode("utf-16-le"), "UTF-16 without a byte-order mark"),
+        ("", "is empty"),
+    ],
+)
+def test_a_refusal_names_its_cause(text, message, tmp_path):
+    with pytest.raises(DataError, match=message):
+        load(NamedColumns(**saved(tmp_path, text)))
+
+
+@pytest.mark.parametrize("options", [{"encoding": "none"}, {"index_col": 9}, {"chunksize": 5}])
+def test_options_that_pandas_cannot_follow(options, tmp_path):
+    with pytest.raises(ConfigError, match=r"data\.options"):
+        load(NamedColumns(**saved(tmp_path, PLAIN), options=options))
+
+
+@pytest.mark.parametrize("rows", [[18], range(39)], ids=["line 20", "every line"])
+@pytest.mark.parametrize("separators", [",|", ",;", ",\t", ";|", "\t;", ";,"])
+def test_another_separator_inside_a_cell(separators, rows, tmp_path):
+    sep, inside = separators
+    lines = [f"a{inside if n in rows else ''}b{sep}{n}.5\n" for n in range(39)]
+    data = load(NamedColumns(**saved(tmp_path, f"tags{sep}price\n" + "".join(lines))))
+    assert data.columns.startswith("price from tags (")
+    assert f"a{inside}b" in data.columns
+
+
+@pytest.mark.parametrize("name", ["PK", "PAR1"])
+def test_a_first_column_named_like_the_mark_of_a_binary_format(name, tmp_path):
+    data = load(NamedColumns(**saved(tmp_path, PLAIN.replace("size", name))))
+    assert data.columns == f"price from {name}, age"
+
+
+def test_a_folder_of_parquet_files(tmp_path):
+    pytest.importorskip("pyarrow")
+    given = NamedColumns(train=str(tmp_path), targets="price")
+    with pytest.raises(DataError, match="a folder without Parquet files"):
+        load(given)
+    frame = pandas.DataFrame(ROWS, columns=["size", "age", "price"]).assign(age=[3, 9] * 20)
+    frame.to_parquet(tmp_path, partition_cols=["age"])
+    assert rows_of(load(given)) == pytest.approx(frame.to_numpy(), rel=1e-5)
+
+
+def test_dropped_rows_are_counted_and_none_can_be_a_class(tmp_path):
+    rows = [f"{n if n != 4 else ''},{['None', 'Mild', 'Severe'][n % 3]}\n" for n in range(60)]
+    given = saved(tmp_path, "size,price\n" + "".join(rows)) | {"drop_empty": True}
+    assert load(NamedColumns(**given)).columns == (
+        "price from size; dropped 21 of 60 rows for empty cells in size (1), price (20); NA, None "
+        "and null count as empty unless data.options = { keep_default_na = false }"
+    )
+    data = load(NamedColumns(**given, options={"keep_default_na": False}))
+    assert (data.classes, len(data.train) + len(data.test)) == (["Mild", "None", "Severe"], 59)
+
+
+COMPOSED, DECOMPOSED = "\xc9vry", "E\u0301vry"
+
+
+def cities(*names):
+    return "city,price\n" + "".join(f"{names[n % len(names)]},{n}.5\n" for n in range(60))
+
+
+def test_both_forms_of_an_accent_are_one_category_class_and_column(tmp_path):
+    text = cities(COMPOSED, "Lyon", DECOMPOSED)
+    assert load(NamedColumns(**saved(tmp_path, text))).found["words"] == {
+        "city": ["Lyon", COMPOSED]
+    }
+    given = saved(tmp_path, text.replace("city", DECOMPOSED))
+    for name in (COMPOSED, DECOMPOSED):
+        assert load(NamedColumns(**given | {"targets": name})).classes == ["Lyon", COMPOSED]
+
+
+@pytest.mark.parametrize("learnt", [[DECOMPOSED, "Lyon"], [DECOMPOSED, "Lyon", COMPOSED]])
+def test_a_released_run_keeps_its_decomposed_categories(learnt, tmp_path):
+    data = saved(tmp_path, cities(*learnt)) | {"kind": "table", "standardise": False}
+    tree = {"data": data, "model": {"kind": "mlp"}, "lr": {"base": 0.1}, "train": {"steps": 1}}
+    (tmp_path / "config.toml").write_text(tree_to_toml({"data": {"words": {"city": learnt}}}))
+    resumed = load(as_begun(from_mapping(tree).run, tmp_path).data)
+    inputs, targets = resumed.train.batch(np.arange(len(resumed.train)), 0)
+    assert inputs.tolist() == np.eye(len(learnt))[targets[:, 0].long() % len(learnt)].tolist()
+
+
+@pytest.mark.parametrize("other", ["LYON", "Lyon.", "\uff2cyon", "Lyon\u200b"])
+def test_similar_spellings_get_a_remark(other, tmp_path):
+    given = saved(tmp_path, cities("Lyon", "Rome", other))
+    pair = " and ".join(map(repr, sorted(["Lyon", other])))
+    for target in ("price", "city"):
+        assert load(NamedColumns(**given | {"targets": target})).columns.endswith(
+            f"; check the spelling in city: {pair} count as different categories"
+        )

@@ -107,3 +107,9 @@ def test_a_line_is_found_in_any_toml():
     }
     assert {key: line_of(text, key) for key in places} == places
     assert line_of(text, ("nothing",)) == 0
+
+
+@pytest.mark.parametrize("kind", ["digits.", "digits,", "\uff44\uff49\uff47\uff49\uff54\uff53"])
+def test_a_kind_with_punctuation_or_in_full_width(kind):
+    with pytest.raises(ConfigError, match='did you mean "digits"'):
+        from_mapping({"data": {"kind": kind}})
