@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -247,7 +248,7 @@ def _filled(table: NamedColumns, files: Mapping[str, Path], whole: Any) -> tuple
     infinite, empty = whole.isin([np.inf, -np.inf]), whole.isna()
     text_columns = whole.select_dtypes(exclude=["number", "bool"]).columns
     for name in text_columns:
-        lengths = whole[name].astype(str).str.strip().str.len()
+        lengths = _text_lengths(files["train"], whole[name])
         if lengths.max() > MAX_CELL_CHARACTERS:
             raise DataError(
                 f"{files[lengths.idxmax()[0]]}: a cell of {name} is longer than "
@@ -276,6 +277,17 @@ def _filled(table: NamedColumns, files: Mapping[str, Path], whole: Any) -> tuple
     raise DataError(
         f"{files[rows.idxmax()[0]]}: {causes}, of {len(whole):,} rows. data.drop_empty = true "
         f"leaves out such rows{column}{hint}"
+    )
+
+
+def _text_lengths(path: Path, column: Any) -> Any:
+    """Return the length of each cell as text; refuse Parquet's lists, structures and images."""
+    with suppress(UnicodeDecodeError):
+        if not any(isinstance(cell, np.ndarray | dict) for cell in column.dropna().iloc[:1]):
+            return column.astype(str).str.strip().str.len()
+    raise DataError(
+        f"{path}: {column.name} holds lists or binary data, not a number or a text in each row; "
+        f'data.leave_out = ["{column.name}"] takes the other columns'
     )
 
 

@@ -320,6 +320,14 @@ def test_a_folder_of_parquet_files(tmp_path):
     assert rows_of(load(given)) == pytest.approx(frame.to_numpy(), rel=1e-5)
 
 
+@pytest.mark.parametrize("cell", [[1, 2], {"a": 1}, b"\xff"])
+def test_parquet_cells_that_are_no_single_values(cell, tmp_path):
+    pytest.importorskip("pyarrow")
+    pandas.DataFrame({"photo": [cell] * 9, "price": range(9)}).to_parquet(tmp_path / "t.parquet")
+    with pytest.raises(DataError, match="photo holds lists or binary data"):
+        load(NamedColumns(train=str(tmp_path / "t.parquet"), targets="price"))
+
+
 def test_dropped_rows_are_counted_and_none_can_be_a_class(tmp_path):
     rows = [f"{n if n != 4 else ''},{['None', 'Mild', 'Severe'][n % 3]}\n" for n in range(60)]
     given = saved(tmp_path, "size,price\n" + "".join(rows)) | {"drop_empty": True}
