@@ -66,8 +66,9 @@ def seconds(given: object) -> float:
         return float(match[1]) * _LETTERS_S[match[2]]
     if re.fullmatch(r"(\d{1,9}-)?\d{1,9}:\d{2}:\d{2}", text):
         return float(limit_seconds(text))
-    problem = "has more than 12 digits" if re.match(r"\d{13}", text) else "is not a duration"
-    raise ValueError(f'"{text}" {problem}; write 90, "90s", "30m", "4h" or "HH:MM:SS"')
+    limit = " of at most 12 digits" if re.match(r"\d{13}", text) else ""
+    forms = '90, "90s", "30m", "4h" or "HH:MM:SS"'
+    raise ValueError(f'"{text}" is not a duration{limit}; write {forms}')
 
 
 @overload

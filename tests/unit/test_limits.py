@@ -167,7 +167,7 @@ def test_options_name_their_limits():
         with pytest.raises(UsageError, match=message):
             refused()
     assert len(job.parse_seeds("0-998,1000")) == 1000
-    with pytest.raises(ValueError, match="more than 12 digits"):
+    with pytest.raises(ValueError, match="at most 12 digits"):
         seconds("1" * 13)
 
 

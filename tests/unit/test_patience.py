@@ -19,7 +19,8 @@ def test_a_start_ends_where_files_do_not_answer(tmp_path):
     config = tmp_path / "config.toml"
     os.mkfifo(config)
     words = [sys.executable, "-c", START, config]
-    ended = subprocess.run(words, capture_output=True, text=True, timeout=60)
+    with open(config, "r+b", buffering=0):  # a writer that never writes
+        ended = subprocess.run(words, capture_output=True, text=True, timeout=60)
     assert ended.returncode == EXIT_CANNOT_WRITE
     slow, gave_up = ended.stderr.splitlines()
     assert "does not answer" in slow
