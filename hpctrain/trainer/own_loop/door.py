@@ -161,7 +161,8 @@ class Door:
         Args:
             samples: Their weight in the mean.
             **values: By any name, numbers or tensors of one element; `loss` and `accuracy` (a
-                fraction) have columns of their own.
+                fraction) have columns of their own. Beyond 10,000 names, or 500 characters in a
+                name, a value is left out with a warning.
 
         Raises:
             UsageError: there is no run folder yet, or a value is something else.
@@ -290,6 +291,10 @@ class Script:
     def start_watchdog(self, comm: Communicator) -> ScriptWatchdog:
         """Return the watchdog that all doors share; the first call starts it. Collective."""
         if self._watchdog is None:
+            if self.guard:
+                from hpctrain.transport import mpi
+
+                mpi.begin_training()
             abort: Callable[[int], object] = os._exit
             self._watchdog = ScriptWatchdog(comm, self.guard.abort if self.guard else abort)
             if self.guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:

@@ -24,11 +24,12 @@ from hpctrain.transport.communicator import Ledger
 from hpctrain.transport.launcher import check_launch, launch_from_environment
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.resources import free_unused
 from hpctrain.transport.node_watch import SILENT_S, NodeWatch
 from hpctrain.transport.topology import Topology
 from hpctrain.transport.watchdog import silence_all
 
-__all__ = ["MPI", "facts", "guard", "start"]
+__all__ = ["MPI", "begin_training", "facts", "guard", "start"]
 
 _PATIENCE_S = 3.0
 """How long a rank that exits with an error waits for the others to exit too."""
@@ -46,6 +47,9 @@ class _Started:
     nodes: NodeWatch | None = None
     allreduce: str = "unknown: MPI was started before hpctrain"
     launcher: str = ""
+    comm: MPI.Intracomm | None = None
+    """That of `world`."""
+    has_trained = False
 
 
 def start() -> MpiCommunicator:
@@ -89,7 +93,7 @@ def start() -> MpiCommunicator:
     topology = Topology.from_labels([place[0] for place in places], [place[1] for place in places])
     world = MpiCommunicator(comm, topology, Ledger(), _Started.allreduce)
     leaving = comm.Dup()
-    _Started.world = world
+    _Started.world, _Started.comm = world, comm
     _Started.guard = AbortGuard(
         label=f"rank {world.rank}/{world.size} {topology.hosts[world.rank]}",
         rank=world.rank,
@@ -101,6 +105,14 @@ def start() -> MpiCommunicator:
     atexit.register(_Started.nodes.close)
     atexit.register(silence_all)  # runs before `_finalize`, which was registered earlier
     return world
+
+
+def begin_training() -> None:
+    """Free the communicators and shared memory of earlier trainings. Collective over all ranks."""
+    assert _Started.comm is not None, "mpi.start() comes first"
+    if _Started.has_trained:
+        free_unused(_Started.comm)
+    _Started.has_trained = True
 
 
 def guard() -> AbortGuard:

@@ -8,14 +8,14 @@ pairwise all-to-all (`Topology`), whatever the library ran.
 from __future__ import annotations
 
 from itertools import accumulate
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Handle, Ledger, ReduceOp
 from hpctrain.transport.mpi.library import MPI
-from hpctrain.transport.mpi.mailbox import MpiMailbox
-from hpctrain.transport.mpi.window import MpiWindow
+from hpctrain.transport.mpi.resources import register
 from hpctrain.transport.openmpi_tuning import EAGER_BYTES
 from hpctrain.transport.shared_verbs import (
     SharedVerbs,
@@ -26,6 +26,10 @@ from hpctrain.transport.shared_verbs import (
     timed,
 )
 from hpctrain.transport.topology import Topology
+
+if TYPE_CHECKING:
+    from hpctrain.transport.mpi.mailbox import MpiMailbox
+    from hpctrain.transport.mpi.window import MpiWindow
 
 _RELAY_TAG, _FIRST_USER_TAG = 0, 1
 _OPS: dict[ReduceOp, MPI.Op] = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}
@@ -91,10 +95,10 @@ class MpiHandle:
 
 
 class MpiCommunicator(SharedVerbs):
-    """A `Communicator` over mpi4py.
+    """A `Communicator` over mpi4py. Collective to create.
 
     Args:
-        comm: For this object alone: nothing else communicates over it.
+        comm: For this object alone: nothing else communicates over it, and it is freed after it.
         topology: Of its ranks.
         ledger: Takes bytes and seconds.
         algorithm: What runs an all-reduce, for people.
@@ -111,6 +115,7 @@ class MpiCommunicator(SharedVerbs):
         self.any_thread = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self._comm = comm
         self._untimed = Ledger()
+        self._resource = register(comm, [self], comm.Free)
 
     def barrier(self) -> None:
         with timed(self.ledger):
@@ -219,9 +224,13 @@ class MpiCommunicator(SharedVerbs):
         return MpiCommunicator(comm, self.topology.subset(members), self.ledger, self.algorithm)
 
     def window(self, nbytes: int) -> MpiWindow:
+        from hpctrain.transport.mpi.window import MpiWindow
+
         return MpiWindow(self, self._comm, nbytes)
 
     def mailbox(self) -> MpiMailbox:
+        from hpctrain.transport.mpi.mailbox import MpiMailbox
+
         return MpiMailbox(self, self._comm.Dup())
 
     def _send(
@@ -230,6 +239,7 @@ class MpiCommunicator(SharedVerbs):
         check_buffer(buffer)
         self.count_message(dest, buffer.nbytes)
         request = self._comm.Isend(_mpi_bytes(buffer), dest, tag)
+        self._resource.unmatched += 1
         return MpiHandle(request, ledger or self.ledger, buffer)
 
     def _receive(
@@ -237,6 +247,7 @@ class MpiCommunicator(SharedVerbs):
     ) -> MpiHandle:
         check_buffer(buffer)
         request = self._comm.Irecv(_mpi_bytes(buffer), source, tag)
+        self._resource.unmatched -= 1
         return MpiHandle(request, ledger or self.ledger, buffer, expected_bytes=buffer.nbytes)
 
     def count_message(self, dest: int, nbytes: int) -> None:

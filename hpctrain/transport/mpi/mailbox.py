@@ -11,6 +11,7 @@ from collections import deque
 import numpy as np
 
 from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.resources import register
 from hpctrain.transport.shared_verbs import SharedVerbs, as_bytes, check_buffer, timed
 
 _Message = tuple[int, np.ndarray]
@@ -25,38 +26,55 @@ class MpiMailbox:
     """
 
     def __init__(self, owner: SharedVerbs, comm: MPI.Intracomm) -> None:
-        self._owner, self._comm = owner, comm
-        self._leaving: list[tuple[MPI.Request, np.ndarray]] = []
-        self._arriving: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
-        self._n_posted = np.zeros(owner.size, np.int64)
-        self._n_arrived = np.zeros(owner.size, np.int64)
+        self._owner, self._channel = owner, _Channel(comm)
+        register(comm, [self], self._channel.close)
 
     def post(self, dest: int, payload: np.ndarray) -> None:
         check_buffer(payload)
         copy = as_bytes(payload).copy()
         with timed(self._owner.ledger):
-            self._leaving = [send for send in self._leaving if not send[0].Test()]
-            self._leaving.append((self._comm.Isend((copy, MPI.BYTE), dest), copy))
-        self._n_posted[dest] += 1
+            self._channel.post(dest, copy)
         self._owner.count_message(dest, payload.nbytes)
 
     def poll(self) -> list[_Message]:
         with timed(self._owner.ledger):
-            self._leaving = [send for send in self._leaving if not send[0].Test()]
-            return self._take()
+            return self._channel.poll()
 
     def drain(self) -> list[_Message]:
         with timed(self._owner.ledger):
-            expected = np.empty_like(self._n_posted)
-            self._comm.Alltoall(self._n_posted, expected)
-            messages = self._take()
-            while self._leaving or (self._n_arrived < expected).any():
-                self._leaving = [send for send in self._leaving if not send[0].Test()]
-                messages += self._take()
+            return self._channel.drain()
+
+
+class _Channel:
+    """The messages under way. It outlives its mailbox, until all ranks close it together."""
+
+    def __init__(self, comm: MPI.Intracomm) -> None:
+        self._comm = comm
+        self._leaving: list[tuple[MPI.Request, np.ndarray]] = []
+        self._arriving: deque[tuple[MPI.Request, int, np.ndarray]] = deque()
+        self._n_posted = np.zeros(comm.Get_size(), np.int64)
+        self._n_arrived = np.zeros(comm.Get_size(), np.int64)
+
+    def post(self, dest: int, payload: np.ndarray) -> None:
+        self._leaving = [send for send in self._leaving if not send[0].Test()]
+        self._leaving.append((self._comm.Isend((payload, MPI.BYTE), dest), payload))
+        self._n_posted[dest] += 1
+
+    def poll(self) -> list[_Message]:
+        self._leaving = [send for send in self._leaving if not send[0].Test()]
+        return self._take()
+
+    def drain(self) -> list[_Message]:
+        expected = np.empty_like(self._n_posted)
+        self._comm.Alltoall(self._n_posted, expected)
+        messages = self._take()
+        while self._leaving or (self._n_arrived < expected).any():
+            messages += self.poll()
         return messages
 
     def close(self) -> None:
-        """Collective. Call `drain` before; messages left behind are lost."""
+        """Discard the messages that nobody has taken, and free the communicator. Collective."""
+        self.drain()
         self._comm.Free()
 
     def _take(self) -> list[_Message]:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 
 from hpctrain.errors import BackendError
 from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.resources import register
 from hpctrain.transport.shared_verbs import SharedVerbs, timed
 from hpctrain.units import memory_text
 
@@ -52,7 +54,10 @@ class MpiWindow:
         self._window = MPI.Win.Allocate_shared(nbytes, 1, comm=comm)
         # One long passive epoch, in which MPI_Win_sync orders plain loads and stores.
         self._window.Lock_all(MPI.MODE_NOCHECK)
-        self.slices: Sequence[np.ndarray] = [self._slice(rank) for rank in range(owner.size)]
+        memory = [np.asarray(self._window.Shared_query(rank)[0]) for rank in range(owner.size)]
+        self.slices: Sequence[np.ndarray] = [array.view(np.uint8) for array in memory]
+        # Every view of a slice keeps its array alive.
+        self._resource = register(comm, [self, *memory], partial(_free, self._window))
 
     def fence(self) -> None:
         with timed(self._owner.ledger):
@@ -62,12 +67,12 @@ class MpiWindow:
 
     def close(self) -> None:
         self.slices = []
-        self._window.Unlock_all()
-        self._window.Free()
+        self._resource.free()
 
-    def _slice(self, rank: int) -> np.ndarray:
-        memory, _ = self._window.Shared_query(rank)
-        return np.asarray(memory).view(np.uint8)
+
+def _free(window: MPI.Win) -> None:
+    window.Unlock_all()
+    window.Free()
 
 
 def _check_room(comm: MPI.Intracomm, nbytes: int) -> None:

@@ -1,0 +1,68 @@
+"""Frees the communicators and windows of earlier trainings in this process.
+
+MPI has a limited number of communicators (2,048 in MPICH), and freeing one is collective, so the
+garbage collector cannot do it. Each is registered here with the objects that use it, and
+`free_unused` frees those whose users are gone on all of their ranks.
+"""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from itertools import chain, count
+
+from hpctrain.transport.mpi.library import MPI
+
+Key = tuple[int, int]
+"""The world rank of a resource's first member, and a serial number of that rank."""
+
+_RESOURCES: dict[Key, Resource] = {}
+_serial = count()
+
+
+@dataclass
+class Resource:
+    """A communicator or window that has not been freed."""
+
+    key: Key
+    n_ranks: int
+    users: list[weakref.ref[object]]
+    release: Callable[[], None]
+    unmatched: int = 0
+    """Sends minus receives of this rank. A message that nobody has received could arrive on a later
+    communicator with the same number, so the sum over the ranks must be 0."""
+
+    def free(self) -> None:
+        """Free it now, unless that has been done. Collective over its ranks."""
+        if _RESOURCES.pop(self.key, None):
+            self.release()
+
+
+def register(comm: MPI.Intracomm, users: Iterable[object], release: Callable[[], None]) -> Resource:
+    """Register a resource of the ranks of `comm`. Collective over them.
+
+    Args:
+        comm: Its ranks.
+        users: The resource stays as long as one of these objects exists.
+        release: Frees it, collectively; must not refer to the users.
+    """
+    key: Key = comm.bcast((MPI.COMM_WORLD.Get_rank(), next(_serial)))
+    _RESOURCES[key] = Resource(key, comm.Get_size(), [*map(weakref.ref, users)], release)
+    return _RESOURCES[key]
+
+
+def free_unused(world: MPI.Intracomm) -> None:
+    """Free every resource that none of its ranks can use any more. Collective over all ranks."""
+    gc.collect()  # the objects of a training refer to each other
+    unused = [r for r in _RESOURCES.values() if all(user() is None for user in r.users)]
+    n_ranks: Counter[Key] = Counter()
+    unmatched: Counter[Key] = Counter()
+    for key, messages in chain(*world.allgather([(r.key, r.unmatched) for r in unused])):
+        n_ranks[key] += 1
+        unmatched[key] += messages
+    for resource in sorted(unused, key=lambda resource: resource.key):  # one order on all ranks
+        if n_ranks[resource.key] == resource.n_ranks and not unmatched[resource.key]:
+            resource.free()

@@ -1,0 +1,58 @@
+"""Communicators and shared memory do not pile up in a process that trains many times."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+
+import hpctrain
+from hpctrain.sync import Average
+from hpctrain.transport import mpi
+from hpctrain.transport.mpi import resources
+
+
+def free_unused() -> set[resources.Key]:
+    """Return the resources that remain."""
+    resources.free_unused(mpi.MPI.COMM_WORLD)
+    return set(resources._RESOURCES)
+
+
+@pytest.mark.ranks(2)
+def test_only_what_no_rank_can_use_is_freed(comm):
+    before = free_unused()
+    held, unmatched = comm.duplicate(), comm.duplicate()
+    mailbox, view = comm.mailbox(), comm.node().window(8).slices[0][2:]
+    view[:] = 7
+    mailbox.post(1 - comm.rank, np.zeros(3))
+    if comm.rank == 0:
+        sending = unmatched.isend(np.zeros(1), 1)
+        sending.wait()
+        del held, view
+    keys = {"unmatched": unmatched._resource.key, "node": comm.node()._resource.key}
+    del mailbox, unmatched
+    assert len(free_unused() - before - {keys["node"]}) == 3
+    assert comm.mailbox().drain() == []
+    if comm.rank == 1:
+        assert view.tolist() == [7] * 6
+        del held, view
+    assert free_unused() - before - {keys["node"]} == {keys["unmatched"]}
+
+
+@pytest.mark.ranks(2)
+def test_a_training_frees_what_the_earlier_ones_left(comm, rank_tmp_path):
+    def script(out):
+        model = torch.nn.Linear(1, 1)
+        with hpctrain.reconcile(model, torch.optim.SGD(model.parameters()), Average()) as sync:
+            sync.track(out=out)
+
+    def configured(out):
+        tree = {"data": {"kind": "digits"}, "model": {"kind": "logistic"}, "lr": {"base": 0.1}}
+        hpctrain.train(tree | {"train": {"steps": 1}}, out=out)
+
+    for train in (script, configured):
+        counts = []
+        for number in range(2):
+            train(rank_tmp_path / f"{train.__name__}-{number}")
+            counts.append(len(resources._RESOURCES))
+        assert counts[1] <= counts[0]
