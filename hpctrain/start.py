@@ -124,6 +124,7 @@ def run_on(world: World, loaded: Loaded, options: Options) -> RunOutcome:
             reason: str | None = "dry run"
             session.journal.say(dry_run(session))
         else:
+            session.journal.load_totals(session.clock)
             reason = run_training(session)
             if session.comm.rank == 0 and (folder := session.journal.folder):
                 for text in data_written_anew(session.run, folder / "env.json"):
@@ -154,6 +155,7 @@ def _mpi_world() -> World:
     from hpctrain.transport import mpi
 
     comm, guard = mpi.start(), mpi.guard()
+    mpi.begin_training()
     return World(comm, mpi.facts, guard.abort, guard.before_abort.append)
 
 
@@ -217,7 +219,7 @@ def _following(loaded: Loaded, session: Session, reason: str | None, library: st
     if loaded.source.startswith("embedded"):
         lines = [
             "hpctrain config > my.toml    # this run's configuration, to change",
-            f"{mpirun(4, library)} hpctrain train my.toml    # the same losses on four ranks",
+            f"{mpirun(4, library)} hpctrain train my.toml    # the same batches on four ranks",
             *lines,
         ]
     if session.journal.folder and (session.journal.folder / MODEL).exists():

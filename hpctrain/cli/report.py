@@ -33,7 +33,7 @@ def report(
         typer.Option(
             metavar="NAME",
             help="Compare at the best value of this number that all runs reached; -NAME where less "
-            "is better. Default: evaluate.keep_best, accuracy or loss.",
+            "is better. It is also charted first. Default: evaluate.keep_best, accuracy or loss.",
         ),
     ] = "",
 ) -> None:
@@ -50,6 +50,7 @@ def report(
     from hpctrain.analysis.report.table import as_text, compare
     from hpctrain.errors import UsageError, WriteError
     from hpctrain.runs.found import recorded_runs
+    from hpctrain.runs.plain_text import one_line
 
     kind = out.suffix.lower() if out else ".html"
     if kind not in (".html", ".htm", ".csv", ".json"):
@@ -58,7 +59,7 @@ def report(
     folders, without = recorded_runs(runs)
     if without:
         say(
-            f"hpctrain: no record yet that can be read: {', '.join(map(str, without))}",
+            f"hpctrain: no record yet that can be read: {', '.join(map(one_line, without))}",
             file=sys.stderr,
         )
     histories = load_histories(folders)
@@ -80,7 +81,7 @@ def report(
         target.write_text(text, "utf-8")
     except OSError as error:
         raise WriteError(f"{target}: cannot be written: {error.strerror}") from error
-    say(f"\n{told}", file=sys.stderr if json else None)
+    say(f"\n{one_line(told)}", file=sys.stderr if json else None)
 
 
 def _configuration(run: Path) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from hpctrain.errors import UsageError
+from hpctrain.runs.plain_text import one_line
 
 RECORD = "metrics.jsonl"
 _NEARBY = 8
@@ -57,7 +58,7 @@ def recorded_runs(given: Iterable[str | os.PathLike[str]]) -> tuple[list[Path], 
             without += [run for run in runs if run not in here]
             without += [] if runs or one.suffix == ".job" or not one.is_dir() else [one]
     if not found:
-        missing = ", ".join(map(str, without)) or "nothing given"
+        missing = ", ".join(map(one_line, without)) or "nothing given"
         raise UsageError(f"{missing}: no run with a record; {nearby(Path(missing))}")
     return list({path.resolve(): path for path in found}.values()), without
 
@@ -75,7 +76,7 @@ def nearby(path: Path) -> str:
     places = dict.fromkeys([path, path.parent, Path("runs")])
     found = [p for place in places if place.is_dir() for p in place.glob("*/status.json")]
     newest = sorted(found, key=lambda file: file.stat().st_mtime, reverse=True)
-    runs = list(dict.fromkeys(str(file.parent) for file in newest))[:_NEARBY]
+    runs = list(dict.fromkeys(one_line(file.parent) for file in newest))[:_NEARBY]
     return f"runs nearby: {', '.join(runs)}" if runs else "no runs are nearby"
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from hpctrain.errors import HpctrainError
 from hpctrain.runs.claim.lease import CLAIMS, holder_of
 from hpctrain.runs.found import runs_below
+from hpctrain.runs.plain_text import one_line
 from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.recording.lines import parse
 from hpctrain.runs.recording.metrics import checked
@@ -44,7 +45,7 @@ def listing(place: Path) -> str:
     lines += _not_begun(place, queue, runs)
     if not lines:
         return ""
-    rows = [HEADS, *(cells for _, cells in sorted(lines, reverse=True))]
+    rows = [HEADS, *(tuple(map(one_line, cells)) for _, cells in sorted(lines, reverse=True))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(_aligned(cells, widths) for cells in rows)
 

@@ -15,6 +15,7 @@ from rich.table import Table as Grid
 from hpctrain.noise.estimate import NoiseEstimate
 from hpctrain.noise.words import efficiency_in_words, noise_in_words
 from hpctrain.runs.console import Display
+from hpctrain.runs.plain_text import one_line
 from hpctrain.runs.recording.lines import MEASURED, Line
 from hpctrain.runs.recording.metrics import shown
 from hpctrain.units import clock_text, size_text
@@ -27,7 +28,7 @@ class Summary:
     results: dict[str, float]
     """Of the last evaluation: loss, accuracy or rmse, numbers of one's own."""
     steps: int
-    """Taken by this attempt, as all below."""
+    """Of the whole run, over all attempts, as all below."""
     samples: int
     duration_s: float
     """Of the steps alone, without evaluations."""
@@ -41,6 +42,8 @@ class Summary:
     folder: str
     following: Sequence[str] = ()
     """What to try next: one command or sentence each."""
+    after_step: int = 0
+    """Samples, seconds and bytes begin after this step, if the lines before it are missing."""
 
 
 class Progress:
@@ -104,7 +107,7 @@ class Progress:
         if line["kind"] == "step":
             self._line = line
         else:
-            self.say([describe(line)])
+            self.say([one_line(describe(line))])
 
     def tick(self, step: int, fraction: float) -> None:
         """A step is done, and `fraction` of the run. Call once per step. Local."""
@@ -128,9 +131,11 @@ class Progress:
         for name, value in summary_rows(summary):
             grid.add_row(name, value)
         self._console.print(grid)
-        self._console.print(f"run folder: {summary.folder}", soft_wrap=True)
+        self._console.print(f"run folder: {one_line(summary.folder)}", soft_wrap=True)
         for position, text in enumerate(summary.following):
-            self._console.print(f"{'      ' if position else 'next: '}{text}", soft_wrap=True)
+            self._console.print(
+                f"{'      ' if position else 'next: '}{one_line(text)}", soft_wrap=True
+            )
 
     def _eta_s(self, now: float, fraction: float) -> float | None:
         gained = fraction - self._first_fraction
@@ -239,6 +244,9 @@ def summary_rows(summary: Summary) -> list[tuple[str, str]]:
     intra, inter = ("unknown" if n is None else size_text(n) for n in sent)
     source = f" ({summary.bytes_source})" if summary.bytes_source else ""
     rows.append(("bytes sent", f"{intra} inside nodes, {inter} between nodes{source}"))
+    if summary.after_step:
+        text = f"steps 1 to {summary.after_step:,}, which metrics.jsonl lacks"
+        rows.append(("not counted", text))
     return rows
 
 

@@ -10,6 +10,7 @@ import sys
 import textwrap
 import time
 from collections import deque
+from itertools import islice
 from pathlib import Path
 from shlex import quote
 
@@ -32,6 +33,7 @@ from hpctrain.runs.claim.lease import holder_of
 from hpctrain.runs.folder import RunFolder, cannot_write, log_path
 from hpctrain.runs.formats import require_known
 from hpctrain.runs.found import nearby
+from hpctrain.runs.plain_text import one_line
 from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.recording.lines import MEASURED, Line, parse
 from hpctrain.runs.recording.metrics import checked, shown
@@ -51,6 +53,8 @@ _MEANINGS = {
 }
 _BEFORE_MESSAGE = re.compile(r"[\d-]+ [\d:,]+ [A-Z]+ +|hpctrain\.errors\.")
 _SEARCHED_BYTES = 1 << 26
+_MAX_METRICS = 20
+"""Of a user's own metrics in a row of `status`."""
 
 
 def status(path: Path) -> str:
@@ -60,7 +64,8 @@ def status(path: Path) -> str:
         UsageError: there is no run; names those nearby.
     """
     if holder := _starting(path):
-        return f"run    {path}\nstate  starting, its first step is still to come ({holder})"
+        state = f"starting, its first step is still to come ({holder})"
+        return f"run    {one_line(path)}\nstate  {one_line(state)}"
     found = _status_of(path)
     require_known(path / "metrics.jsonl", "metrics.jsonl")
     line = last_line(path / "metrics.jsonl", "step")
@@ -80,7 +85,9 @@ def status(path: Path) -> str:
         rows.append(("job", found.job_id))
     rows += [("warning", text) for _, text in read_warnings(path)]
     width = max(len(name) for name, _ in rows)
-    return "\n".join(f"{name:<{width}}  {_folded(text, width + 2)}" for name, text in rows)
+    return "\n".join(
+        f"{name:<{width}}  {_folded(one_line(text), width + 2)}" for name, text in rows
+    )
 
 
 def _meaning(path: Path, exit_code: int) -> str:
@@ -142,7 +149,7 @@ def stop(path: Path) -> str:
         write_durably(folder.stop_file, b"")
     except OSError as error:
         raise cannot_write(folder.stop_file, error) from None
-    return f"{path}: asked to stop; it saves after the present step and exits with 75"
+    return f"{one_line(path)}: asked to stop; it saves after the present step and exits with 75"
 
 
 def logs(path: Path, rank: int = 0, lines: int = 40) -> str:
@@ -247,12 +254,15 @@ def _numbers(line: Line) -> list[str]:
     """What a step's or an evaluation's line says of the model and the speed, in words."""
     own, odd = line.get("metrics") or {}, line.get("non_finite") or {}
     found = {name: (line.get(name), odd.get(name)) for name in (*MEASURED, "lr")}
-    found |= {str(name): (value, odd.get(f"metrics.{name}")) for name, value in own.items()}
+    for name, value in islice(own.items(), _MAX_METRICS):
+        found[str(name)] = value, odd.get(f"metrics.{name}")
     told = [
         f"{name} {shown(name, value) if isinstance(value, int | float) else other}"
         for name, (value, other) in found.items()
         if value is not None or other
     ]
+    if len(own) > _MAX_METRICS:
+        told.append(f"{len(own) - _MAX_METRICS:,} more metrics in `hpctrain report`")
     if line.get("step_s"):
         told.append(f"{time_text(line['step_s'])} a step")
     if line.get("samples_per_s"):

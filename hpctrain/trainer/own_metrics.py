@@ -62,7 +62,16 @@ class OwnMetrics:
         if comm.rank == 0:
             function = load_function("evaluate.metrics", self._wanted, None, None)
             found = _checked(function(*_joined(shares, self._session)), self._wanted)
+            found = self._within_limits(found)
         return dict(comm.broadcast_json(found))
+
+    def _within_limits(self, metrics: dict[str, float]) -> dict[str, float]:
+        """Return the metrics whose names are admitted, and warn of the others. Local."""
+        session = self._session
+        named = [(session.metric_names.admit(name), value) for name, value in metrics.items()]
+        for text in session.metric_names.take_warnings().values():
+            session.journal.warn(session.clock, text)
+        return {name: value for name, value in named if name is not None}
 
 
 def _predict(module: torch.nn.Module, inputs: Part, targets: Part) -> Any:

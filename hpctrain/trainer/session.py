@@ -41,6 +41,7 @@ from hpctrain.noise.whole_set import measure_diversity
 from hpctrain.regularise.regularisers import Regularisers
 from hpctrain.runs.checkpoint.comparison import Expectation
 from hpctrain.runs.recording.journal import Journal
+from hpctrain.runs.recording.names import MetricNames
 from hpctrain.state import Counter, State, Stateful
 from hpctrain.sync.rule import RuleContext, StepInfo
 from hpctrain.sync.trigger import Elapsed
@@ -157,6 +158,8 @@ class Session:
         self.budget = Budget(run, comm, keeper.meter) if run.train.budget else None
         self.results: dict[str, float] = {}
         """Of the last evaluation."""
+        self.metric_names = MetricNames()
+        """Checks the names that `evaluate.metrics` returns, on rank 0."""
         self.totals = Sums()
         """This rank's seconds and bytes in its steps."""
         self.unreached = Unreached(flat, self.replicas.inside)
@@ -381,15 +384,8 @@ class Session:
 
     def summarise(self, following: Sequence[str]) -> None:
         """Collective. Show the closing table."""
-        ledger = self.comm.ledger
-        totals = self.agreement.total(
-            replace(
-                self.totals,
-                bytes_sent_intra=ledger.bytes_sent_intra,
-                bytes_sent_inter=ledger.bytes_sent_inter,
-            )
-        )
-        self.journal.summary(self.results, totals, self.comm.ledger.source, following)
+        attempt = self.agreement.total(self.totals)
+        self.journal.summary(self.clock, self.results, attempt, self.comm.ledger.source, following)
 
     def save_is_due(self, news: News) -> bool:
         """Local, equal on all ranks; once a step. As `Keeper.advance`; then whether to save."""

@@ -13,13 +13,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from matplotlib.figure import Figure
 from typer.testing import CliRunner
 
-from hpctrain.analysis.report import record
+from hpctrain.analysis.report import draw, record
 from hpctrain.analysis.report.draw import BUCKETS, smoothed, thinned
 from hpctrain.analysis.report.history import common_target, load_history
 from hpctrain.analysis.report.page import STYLE, page
 from hpctrain.analysis.report.table import compare
+from hpctrain.analysis.report.titles import sync_titles
 from hpctrain.cli.main import app
 from hpctrain.errors import UsageError
 from hpctrain.runs.recording.metrics import Recorder
@@ -123,7 +125,7 @@ def test_a_script_of_ones_own(tmp_path):
     for untrue in ("Where the time went", "sent", "samples ", "Batch", "accuracy"):
         assert untrue not in text.partition("Against")[2]
     history.steps["batch_global"][:] = np.nan  # as without a loader
-    assert "Batch" in page([history, load_history(write(tmp_path / "a"))], ["", ""])
+    assert "Batch size" in page([history, load_history(write(tmp_path / "a"))], ["", ""])
 
 
 def test_parts_of_a_long_record_make_the_whole(tmp_path, monkeypatch):
@@ -172,7 +174,7 @@ def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
     }
     assert figures["Training loss"].count('class="log"') == 1
     assert figures["Training loss"].count('class="smooth"') == 4, "of two runs, on both axes"
-    for other in ("Held-out accuracy", "Held-out loss", "Step size"):
+    for other in ("Held-out accuracy", "Held-out loss", "Learning rate"):
         assert 'class="log"' not in figures[other]
         assert 'class="smooth"' not in figures[other]
     assert {"main:has(#log:checked) .log", "main:has(#smooth:checked) .smooth"} <= {
@@ -191,9 +193,67 @@ def test_the_smaller_last_batch_of_an_epoch_is_no_change(tmp_path):
     run = load_history(write(tmp_path / "a"))
     run.steps["bs_bound"][:] = np.nan
     run.steps["batch_global"][9::10] = 3.0
-    assert ">Batch<" in page([run], [""])
+    assert ">Batch size<" in page([run], [""])
     run.settings[1] = {"batch.kind": "fixed"}
-    assert ">Batch<" not in page([run], [""])
+    assert ">Batch size<" not in page([run], [""])
+
+
+def test_the_batch_size_is_the_planned_one(tmp_path):
+    folder = write(tmp_path / "a")
+    script = load_history(folder)
+    script.steps["epoch"][:] = script.steps["step"] / 10
+    script.steps["batch_global"][20:] = 4.0
+    script.steps["batch_global"][9::10] = 3.0
+    assert script.planned_batch().tolist() == [8] * 20 + [4] * 20
+    plan = [{"step": 0, "batch_global": 128}, {"step": 30, "batch_global": 256}]
+    (folder / "batch_plan.jsonl").write_text("".join(json.dumps(line) + "\n" for line in plan))
+    assert load_history(folder).planned_batch().tolist() == [128] * 30 + [256] * 10
+
+
+@pytest.fixture
+def charts(monkeypatch):
+    """The curves of each chart that a page asks for; nothing is drawn."""
+    asked = []
+    monkeypatch.setattr(
+        "hpctrain.analysis.report.page.chart", lambda curves, *_, **__: asked.append(curves) or ""
+    )
+    return asked
+
+
+def test_results_come_first_and_titles_are_words(tmp_path, charts):
+    runs = [load_history(write(tmp_path / name)) for name in ("a", "b")]
+    for run, ranks in zip(runs, (1, 2), strict=True):
+        run.settings[1] = {"ranks": ranks}
+    heads, _ = compare(runs)
+    assert (heads[:3], heads[-1]) == (["run", "best loss", "best accuracy"], "ranks")
+    text = page(runs, ["", ""])
+    assert text.index("best loss") < text.index("Settings that differ") < text.index(">ranks<")
+    assert ">Replica that leads<" in text
+    assert "0_leader" not in text
+    assert [curves[0].y[:3].tolist() for curves in charts if curves[0].labels] == [[1, 0, 1]]
+    assert list(sync_titles(["0_leader.leader", "1_Mine.step_norm"]).values()) == [
+        "Replica that leads (rule 1: leader)",
+        "Step norm (rule 2: Mine)",
+    ]
+
+
+def test_leaders_are_points_and_never_averaged():
+    axes = Figure().add_subplot()
+    steps = np.arange(10_000.0)
+    draw._draw(axes, draw.Curve(steps, 3 * (steps % 2), 0, labels=True))
+    (points,) = axes.lines
+    assert (points.get_linestyle(), set(points.get_ydata())) == ("None", {0, 3})
+    assert len(points.get_ydata()) <= 2 * (BUCKETS + 1)
+
+
+def test_a_page_draws_a_bounded_number_of_charts_and_names_the_rest(tmp_path, charts):
+    with Recorder(tmp_path / "metrics.jsonl") as recorder:
+        for step in (1, 2):
+            recorder.write("step", step, metrics={f"m{n}": step for n in range(4000)})
+    text = page([load_history(tmp_path)], [""], by="m3999")
+    assert len(charts) == 40 + 8, "against steps, and eight against seconds too"
+    assert ">Recorded m3999<" in text
+    assert re.search(r"Not drawn: m39, m40, .* and 3,940 more", text)
 
 
 class Elements(HTMLParser):

@@ -177,7 +177,7 @@ def test_a_table_fits_the_terminal(tmp_path):
         lines = as_text(heads, rows, width).splitlines()
         assert max(map(len, lines)) <= width
         assert any("run-of-a-sweep-07" in line for line in lines)
-        assert "all runs: steps 20, samples 160" in " ".join(lines)
+        assert "all runs: best loss 0.05, highest f1 0.2, steps 20, samples 160" in " ".join(lines)
 
 
 def test_runs_are_compared_by_a_number_of_ones_own(tmp_path):

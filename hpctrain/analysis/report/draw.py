@@ -43,6 +43,7 @@ class Curve:
         dashed: For what was measured, beside what was chosen.
         noisy: Whether a smoothed line is there too, for the page to show instead.
         marks: Places along x that a thin line shows.
+        labels: Whether y numbers things, such as replicas; they are drawn as separate points.
     """
 
     x: np.ndarray
@@ -53,6 +54,7 @@ class Curve:
     dashed: bool = False
     noisy: bool = False
     marks: Sequence[float] = ()
+    labels: bool = False
 
 
 def thinned(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
@@ -92,7 +94,7 @@ def chart(curves: Sequence[Curve], across: str, *, log: int = 0) -> str:
     try:
         import matplotlib
         from matplotlib.figure import Figure
-        from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+        from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
     except ImportError:
         raise BackendError(
             "the page needs matplotlib: pip install matplotlib; without it: --no-page"
@@ -102,6 +104,9 @@ def chart(curves: Sequence[Curve], across: str, *, log: int = 0) -> str:
         axes = figure.add_subplot()
         for curve in curves:
             _draw(axes, curve)
+        if any(curve.labels for curve in curves):
+            axes.yaxis.set_major_locator(MaxNLocator("auto", integer=True, min_n_ticks=1))
+            axes.set_ylim(-0.5, max(np.nanmax(curve.y) for curve in curves) + 0.5)
         if log:
             axes.set_yscale("log", base=log)
             low, high = axes.get_ylim()
@@ -129,6 +134,12 @@ def _draw(axes: Axes, curve: Curve) -> None:
     colour = _LINES[curve.colour % COLOURS]
     for mark in curve.marks:
         axes.axvline(mark, color=colour, linewidth=1, linestyle=":")
+    if curve.labels:
+        # A mean of labels means nothing: keep each label once per part of the axis.
+        part = np.floor((x - x[0]) * BUCKETS / (np.ptp(x) or 1.0))
+        kept = np.unique(np.stack([part, y]), axis=1, return_index=True)[1]
+        axes.plot(x[kept], y[kept], linestyle="none", marker="o", markersize=3, color=colour)
+        return
     at, mean, least, most = thinned(x, y)
     if curve.low is not None and curve.high is not None:
         low, high = curve.low[there], curve.high[there]

@@ -1,25 +1,27 @@
 """A run's record as columns, with what follows from them: seconds, bytes, places to compare at.
 
-Everything comes from metrics.jsonl, so a run that goes on, was killed or has damaged lines has a
-history too. Times are of training alone: evaluations, waits in the queue and lost steps are not
-in them.
+The numbers come from metrics.jsonl and batch_plan.jsonl, so a run that goes on, was killed or has
+damaged lines has a history too. Times are of training alone: evaluations, waits in the queue and
+lost steps are not in them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from math import isfinite, nan
 from pathlib import Path
 
 import numpy as np
 
-from hpctrain.analysis.report.record import STEP_FIELDS, number, read_record
+from hpctrain.analysis.report.record import STEP_FIELDS, Series, number, read_record
 from hpctrain.analysis.report.settings import Settings, settings_of
 from hpctrain.errors import UsageError
 from hpctrain.runs.formats import require_known
 from hpctrain.runs.found import names_of, nearby
-from hpctrain.runs.recording.lines import MEASURED, Line
+from hpctrain.runs.recording.lines import MEASURED, Line, read
+from hpctrain.runs.recording.totals import SUMMED
 
 PARTS = ("compute", "exchange", "sync", "input")
 AXES = {"step": "steps", "samples": "samples", "seconds": "seconds", "gigabytes": "GB sent"}
@@ -28,6 +30,7 @@ PLACES = (*AXES, "epoch")
 """Columns that say where an evaluation was made."""
 
 Columns = dict[str, np.ndarray]
+Pair = tuple[np.ndarray, np.ndarray]
 
 
 @dataclass(frozen=True)
@@ -40,20 +43,25 @@ class History:
             "intra" and "inter" (GB), each the sum up to there.
         evaluations: The `PLACES`, and every number that evaluations gave.
         meetings: RULE.NAME -> (steps, values) of the [[sync]] rules.
-        recorded: What a script gave to `record`, by name: (n,) as `steps`.
+        recorded: What a script gave to `record`, by name: (steps, values).
         notes: (step, text).
         changes: Those notes that tell from which step on settings are others.
         settings: Of each attempt that has lines, in order; see `settings_of`.
+        totals: Of the whole run: the `AXES`, the `SUMMED` fields, and "samples_per_s"; NaN if
+            unknown. They equal the figures of the run's closing summary.
+        plan: (steps done, batch size from there on) of the batch policy's decisions.
     """
 
     name: str
     steps: Columns
     evaluations: Columns
-    meetings: dict[str, tuple[np.ndarray, np.ndarray]] = field(default_factory=dict)
-    recorded: Columns = field(default_factory=dict)
+    meetings: dict[str, Pair] = field(default_factory=dict)
+    recorded: dict[str, Pair] = field(default_factory=dict)
     notes: list[tuple[int, str]] = field(default_factory=list)
     changes: list[tuple[int, str]] = field(default_factory=list)
     settings: dict[int, Settings] = field(default_factory=dict)
+    totals: dict[str, float] = field(default_factory=dict)
+    plan: list[tuple[int, float]] = field(default_factory=list)
 
     @property
     def keep_best(self) -> str:
@@ -93,7 +101,32 @@ class History:
         name = metric.removeprefix("-")
         if name in self.evaluations:
             return self.evaluations, self.evaluations[name]
-        return self.steps, self.recorded.get(name, np.full(len(self.steps["step"]), nan))
+        return self.steps, self.recorded_column(name)
+
+    def recorded_column(self, name: str) -> np.ndarray:
+        """Return a recorded metric as a column of `steps`, NaN where a line lacks it. Local."""
+        column = np.full(len(self.steps["step"]), nan)
+        if name in self.recorded:
+            at, values = self.recorded[name]
+            column[np.searchsorted(self.steps["step"][:-1], at)] = values
+        return column
+
+    def planned_batch(self) -> np.ndarray:
+        """Return the batch size of each step line, ignoring the short last step of an epoch. Local.
+
+        A script has no plan: there a smaller batch that ends an epoch counts as the one before.
+        """
+        steps, taken = self.steps, self.steps["batch_global"]
+        if self.plan:
+            after, sizes = np.array(self.plan).T
+            planned = sizes[(np.searchsorted(after, steps["step"]) - 1).clip(0)]
+            return np.where(steps["step"] > after[0], planned, taken)
+        is_fixed = {settings.get("batch.kind") for settings in self.settings.values()} == {"fixed"}
+        may_be_short = is_fixed | (steps["epoch"] % 1 == 0) & (steps["epoch"] > 0)
+        planned = taken.copy()
+        for row in np.flatnonzero(may_be_short[1:]) + 1:
+            planned[row] = np.fmax(taken[row], planned[row - 1])
+        return planned
 
     def changed_at(self, axis: str) -> list[float]:
         """Where settings changed, on one of the `AXES`."""
@@ -104,12 +137,10 @@ class History:
 
     def shares(self) -> dict[str, float]:
         """Where the time went: parts of a step, and what is left, as fractions of 1."""
-        weights = _new_steps(self.steps["step"])
-        total = _dot(self.steps["step_s"], weights)
-        known = any(np.isfinite(self.steps[f"{part}_s"]).any() for part in PARTS)
-        if not total or not known:  # a loop of one's own has a whole alone
+        total, parts = self.totals["step_s"], [self.totals[f"{part}_s"] for part in PARTS]
+        if not total > 0 or not any(map(isfinite, parts)):  # a custom loop has the whole alone
             return {}
-        found = {part: _dot(self.steps[f"{part}_s"], weights) / total for part in PARTS}
+        found = dict(zip(PARTS, (np.nan_to_num(parts) / total).tolist(), strict=True))
         return found | {"other": max(0.0, 1.0 - sum(found.values()))}
 
 
@@ -126,16 +157,20 @@ def load_history(run: Path) -> History:
     require_known(record, record.name)
     found = read_record(record)
     whole = np.concatenate(found.steps)
-    steps = _with_sums({name: whole[:, place] for place, name in enumerate(STEP_FIELDS)})
+    steps = {name: whole[:, place] for place, name in enumerate(STEP_FIELDS)}
+    sums = _running_sums(steps, found.totals)
+    steps |= _axes(sums)
     return History(
         run.resolve().name,
         steps,
         _evaluations(found.evaluations, steps),
-        {name: (np.array(at), np.array(values)) for name, (at, values) in found.meetings.items()},
-        {name: _at_steps(*pair, steps["step"]) for name, pair in found.metrics.items()},
+        _as_arrays(found.meetings),
+        _as_arrays(found.metrics),
         found.notes,
         found.changes,
         settings_of(run, _attempts(steps["attempt"])),
+        _totals(steps | sums, found.totals),
+        _read_plan(run / "batch_plan.jsonl"),
     )
 
 
@@ -149,11 +184,21 @@ def load_histories(runs: Sequence[Path]) -> list[History]:
     return [replace(load_history(run), name=name) for run, name in named]
 
 
-def _at_steps(at: Sequence[float], values: Sequence[float], steps: np.ndarray) -> np.ndarray:
-    """(n,) the values at their steps, which do not fall; NaN elsewhere."""
-    found = np.full(len(steps), nan)
-    found[np.searchsorted(steps[:-1], np.array(at))] = values
-    return found
+def last_known(values: np.ndarray) -> float:
+    """Return the last finite value; NaN without one. Local."""
+    values = values[np.isfinite(values)]
+    return float(values[-1]) if len(values) else nan
+
+
+def _as_arrays(series: Series) -> dict[str, Pair]:
+    return {name: (np.array(at), np.array(values)) for name, (at, values) in series.items()}
+
+
+def _read_plan(path: Path) -> list[tuple[int, float]]:
+    with suppress(OSError):  # a script has none
+        plan = [(line.get("step", 0), number(line.get("batch_global"))) for line in read(path)]
+        return [(step, size) for step, size in plan if isfinite(size) and isfinite(number(step))]
+    return []
 
 
 def _attempts(told: np.ndarray) -> list[int]:
@@ -166,22 +211,49 @@ def _new_steps(step: np.ndarray) -> np.ndarray:
     return np.diff(step, prepend=0.0).clip(min=0.0)
 
 
-def _dot(values: np.ndarray, weights: np.ndarray) -> float:
-    return float(np.nansum(values * weights))
+def _running_sums(steps: Columns, totals: Sequence[Line]) -> Columns:
+    """Return each `SUMMED` field added up to each step line.
 
-
-def _with_sums(steps: Columns) -> Columns:
+    A line's means lag behind its step, so the lines of each attempt are scaled to its exact totals.
+    """
     weights = _new_steps(steps["step"])
-    step_s = steps["step_s"].copy()
-    if not np.isfinite(step_s).any():  # a loop of one's own tells the time of its lines alone
+    means = {name: steps[name] for name in SUMMED}
+    if not np.isfinite(means["step_s"]).any():  # an older script has only the time of each line
         gone = np.diff(steps["time_s"], prepend=nan)
         same = np.diff(steps["attempt"], prepend=nan) == 0
-        step_s = np.where(same, gone, nan) / np.maximum(weights, 1.0)
-    sums = {"seconds": step_s}
-    for scope in ("intra", "inter"):
-        sums[scope] = steps[f"bytes_sent_{scope}"] / 1e9
-    found = {name: _sum_up_to(value * weights) for name, value in sums.items()}
-    return steps | found | {"gigabytes": found["intra"] + found["inter"]}
+        means["step_s"] = np.where(same, gone, nan) / np.maximum(weights, 1.0)
+    sums = {}
+    for name in SUMMED:
+        added, start, before = means[name] * weights, 0, 0.0
+        for line in totals:
+            stop = int(np.searchsorted(steps["step"], line["step"], side="right"))
+            if stop > start and isfinite(total := number(line.get(name))):
+                estimate = np.nan_to_num(added[start:stop])
+                if not estimate.any():
+                    estimate[-1] = 1.0
+                added[start:stop] = estimate / estimate.sum() * (total - before)
+                start, before = stop, total
+        sums[name] = _sum_up_to(added)
+    return sums
+
+
+def _axes(sums: Columns) -> Columns:
+    intra, inter = (sums[f"bytes_sent_{scope}"] / 1e9 for scope in ("intra", "inter"))
+    return {"seconds": sums["step_s"], "intra": intra, "inter": inter, "gigabytes": intra + inter}
+
+
+def _totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
+    """Return `History.totals`: those of the last attempt's end, unless step lines follow it."""
+    totals = {name: last_known(sums[name]) for name in ("step", "samples", *SUMMED)}
+    last = lines[-1] if lines else {}
+    if last and not totals["step"] > last["step"]:
+        totals = {name: number(last.get(name)) for name in totals}
+    seconds, timed = totals["step_s"], totals["samples"] - (last.get("after_samples") or 0)
+    return totals | {
+        "seconds": seconds,
+        "gigabytes": (totals["bytes_sent_intra"] + totals["bytes_sent_inter"]) / 1e9,
+        "samples_per_s": timed / seconds if seconds > 0 else nan,
+    }
 
 
 def _sum_up_to(values: np.ndarray) -> np.ndarray:

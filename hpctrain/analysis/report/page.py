@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from html import escape
 from pathlib import Path
 
 import numpy as np
 
 from hpctrain.analysis.report.draw import COLOURS, Curve, chart
-from hpctrain.analysis.report.history import AXES, Columns, History
-from hpctrain.analysis.report.table import compare, figure
+from hpctrain.analysis.report.history import AXES, Columns, History, Pair
+from hpctrain.analysis.report.table import compare, differing_settings, figure, listed
+from hpctrain.analysis.report.titles import sync_titles
+from hpctrain.errors import printable
+from hpctrain.runs.plain_text import one_line
+from hpctrain.runs.recording.lines import MEASURED
 from hpctrain.units import size_unit
 
 STYLE = Path(__file__).with_name("page.css")
 _SAMPLES = 12
 """Rows in the table behind a chart."""
-_MOST_MEETINGS, _MOST_NOTES = 6, 40
+_MOST_MEETINGS, _MOST_NOTES = 12, 40
+MAX_CHARTED, _MAX_ON_ALL_AXES = 40, 8
+"""Of a user's own metrics: how many have a chart, and how many of these one for each axis."""
 _LONG_HEAD = 9
 _NOTHING = np.empty(0)
 _OWN = "own"
 
-Pair = tuple[np.ndarray, np.ndarray]
 Pick = Callable[[History], Pair]
 
 
@@ -41,19 +47,23 @@ def page(histories: Sequence[History], settings: Sequence[str], by: str = "") ->
     unit, n_bytes = size_unit(1e9 * max(_most(run, "gigabytes") for run in runs))
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} runs"
     now = datetime.datetime.now().astimezone().strftime("%Y-%m-%d %H:%M %Z")
+    own = _own_metrics(runs, by)
+    meetings = list(dict.fromkeys(name for run in runs for name in run.meetings))
     body = [
         f"<header><h1>{escape(title)}</h1><p>Written by hpctrain report, {now}</p></header>",
         _comparison(runs, by),
+        *_differences(runs),
         _axis_choice(runs, unit),
         *_changes(runs),
         '<section class="charts" aria-label="Charts">',
-        *_charts(runs, unit, 1e9 / n_bytes),
+        *_charts(runs, unit, 1e9 / n_bytes, own[:MAX_CHARTED], meetings[:_MOST_MEETINGS]),
         "</section>",
+        *_not_charted([name for name, _ in own[MAX_CHARTED:]], meetings[_MOST_MEETINGS:]),
         *_times(runs),
         *_notes(runs),
         *(_settings(run, text) for run, text in zip(runs, settings, strict=True) if text),
     ]
-    return (
+    return printable(
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         '<meta name="color-scheme" content="light dark">\n'
@@ -81,11 +91,23 @@ def _table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str) ->
 
 
 def _comparison(runs: list[History], by: str) -> str:
-    heads, rows = compare(runs, by)
+    heads, rows = compare(runs, by, settings=False)
     cells = [
         [_key(number) + escape(row[0]), *map(escape, row[1:])] for number, row in enumerate(rows)
     ]
     return _table([_in_two_lines(text) for text in heads], cells, "Runs compared")
+
+
+def _differences(runs: list[History]) -> Iterator[str]:
+    """Yield a table of the settings that differ, if there are any."""
+    if settings := differing_settings(runs):
+        heads = [_in_two_lines(one_line(key)) for key in ("run", *settings)]
+        rows = [
+            [_key(n) + escape(run.name), *(escape(values[n]) for values in settings.values())]
+            for n, run in enumerate(runs)
+        ]
+        title = "Settings that differ"
+        yield f"<section><h2>{title}</h2>{_table(heads, rows, title)}</section>"
 
 
 def _in_two_lines(head: str) -> str:
@@ -134,34 +156,73 @@ def _changes(runs: list[History]) -> Iterator[str]:
             yield f"<p>{_key(number)}{escape(run.name)}, dotted line: {escape(text)}</p>"
 
 
-def _charts(runs: list[History], unit: str, factor: float) -> Iterator[str]:
+def _own_metrics(runs: list[History], by: str) -> list[tuple[str, bool]]:
+    """Return the user's metrics as (name, whether it is held out); those that rank runs first."""
+    names = [(name, False) for run in runs for name in run.recorded]
+    names += [(name, True) for run in runs for name in run.metrics if name not in MEASURED]
+    first = {name.removeprefix("-") for name in (by, *(run.keep_best for run in runs))}
+    return sorted(dict.fromkeys(names), key=lambda metric: metric[0] not in first)
+
+
+def _not_charted(own: Sequence[str], meetings: Sequence[str]) -> Iterator[str]:
+    if own:
+        yield (
+            f"<p>The first {MAX_CHARTED} of your metrics have a chart. Not drawn: "
+            f"{escape(listed(own))}. <code>--by NAME</code> draws one of them, and "
+            "<code>--out FILE.csv</code> has all values.</p>"
+        )
+    if meetings:
+        yield f"<p>Not drawn, but in metrics.jsonl: {escape(listed(meetings))}.</p>"
+
+
+def _charts(
+    runs: list[History],
+    unit: str,
+    factor: float,
+    own: Sequence[tuple[str, bool]],
+    meetings: Sequence[str],
+) -> Iterator[str]:
     sent = (unit, factor)
     yield from _by_axis(runs, "Training loss", "loss", lambda run: run.steps, sent)
-    metrics = list(dict.fromkeys(name for run in runs for name in run.metrics))
-    if "accuracy" not in metrics:
+    if not any("accuracy" in run.metrics for run in runs):
         yield from _by_axis(runs, "Training accuracy", "accuracy", lambda run: run.steps, sent)
-    for name in dict.fromkeys(name for run in runs for name in run.recorded):
-        yield from _by_axis(runs, f"Recorded {name}", _OWN, _own(name), sent)
-    for name in metrics:
+    for name in MEASURED:
         yield from _by_axis(runs, f"Held-out {name}", name, lambda run: run.evaluations, sent)
-    yield from _figure("Step size", runs, _column("lr"), "steps")
+    for position, (name, is_held_out) in enumerate(own):
+        title = f"{'Held-out' if is_held_out else 'Recorded'} {name}"
+        of = partial(_own_columns, name, is_held_out)
+        if position < _MAX_ON_ALL_AXES:
+            yield from _by_axis(runs, title, _OWN, of, sent)
+        else:
+            yield from _figure(title, runs, partial(_against_steps, of), "steps", noisy=True)
+    yield from _figure("Learning rate", runs, _column("lr"), "steps")
     yield from _batch(runs)
     yield from _figure("Samples per second", runs, _column("samples_per_s"), "steps", noisy=True)
     for scope, name in (("inter", "between nodes"), ("intra", "inside nodes")):
         if any(len(run.steps[scope]) and run.steps[scope][-1] for run in runs):
             yield from _figure(f"{unit} sent {name}", runs, _column(scope, factor), "steps")
     if any((run.steps["density"] < 1.0).any() for run in runs):
-        yield from _figure("Density of what was sent", runs, _column("density"), "steps")
-    meetings = list(dict.fromkeys(name for run in runs for name in run.meetings))
-    nothing = (_NOTHING, _NOTHING)
-    for name in meetings[:_MOST_MEETINGS]:
-        pick: Pick = lambda run, name=name: run.meetings.get(name, nothing)  # type: ignore[misc] # noqa: E731
-        yield from _figure(f"[[sync]] {name}", runs, pick, "steps")
+        yield from _figure("Fraction of the gradient sent", runs, _column("density"), "steps")
+    for name, title in sync_titles(meetings).items():
+        pick = partial(_sync_statistic, name)
+        yield from _figure(title, runs, pick, "steps", labels=name.endswith(".leader"))
 
 
-def _own(name: str) -> Callable[[History], Columns]:
-    """What a script recorded by this name, which may also be one of hpctrain's."""
-    return lambda run: run.steps | {_OWN: run.recorded.get(name, _NOTHING)}
+def _sync_statistic(name: str, run: History) -> Pair:
+    return run.meetings.get(name, (_NOTHING, _NOTHING))
+
+
+def _own_columns(name: str, is_held_out: bool, run: History) -> Columns:
+    """Return a user's metric with its axes; its name may also be that of one of hpctrain's."""
+    if is_held_out:
+        unknown = np.full(len(run.evaluations["step"]), np.nan)
+        return run.evaluations | {_OWN: run.evaluations.get(name, unknown)}
+    return run.steps | {_OWN: run.recorded_column(name)}
+
+
+def _against_steps(of: Callable[[History], Columns], run: History) -> Pair:
+    columns = of(run)
+    return columns["step"], columns[_OWN]
 
 
 def _column(name: str, factor: float = 1.0) -> Pick:
@@ -207,6 +268,7 @@ def _figure(
     scale: float = 1.0,
     *,
     noisy: bool = False,
+    labels: bool = False,
 ) -> Iterator[str]:
     """A chart with its numbers; nothing where no run has any.
 
@@ -218,11 +280,17 @@ def _figure(
         axis: One of `AXES` where the page has the chart for each of them.
         scale: Of that axis.
         noisy: Whether the page can show smooth lines instead.
+        labels: As in `Curve`.
     """
     pairs = [pick(run) for run in runs]
     curves = [
         Curve(
-            x, y, number, marks=[scale * at for at in run.changed_at(axis or "step")], noisy=noisy
+            x,
+            y,
+            number,
+            marks=[scale * at for at in run.changed_at(axis or "step")],
+            noisy=noisy,
+            labels=labels,
         )
         for number, (run, (x, y)) in enumerate(zip(runs, pairs, strict=True))
     ]
@@ -244,25 +312,22 @@ def _spans_scales(curves: Sequence[Curve]) -> bool:
 
 
 def _batch(runs: list[History]) -> Iterator[str]:
-    """The batch, and the noise that it is to follow with its interval."""
+    """Yield a chart of the planned batch size, and of the measured gradient diversity."""
     curves, changes, noise = [], False, False
     for number, run in enumerate(runs):
         steps = run.steps
-        x, batch = steps["step"], steps["batch_global"]
+        x, batch = steps["step"], run.planned_batch()
         known = batch[np.isfinite(batch)]
         if not len(known):  # a loop without a loader
             continue
-        # The last batch of an epoch may be smaller, which is no change.
-        fixed = all(told.get("batch.kind") == "fixed" for told in run.settings.values())
-        smaller = known.max() > known[: max(len(known) - 1, 1)].min()
-        changes = changes or bool(smaller and not (fixed and run.settings))
+        changes = changes or bool(known.max() > known.min())
         curves.append(Curve(x, batch, number, marks=run.changed_at("step")))
         if np.isfinite(steps["bs_bound"]).any():
             low, high = steps["bs_low"], steps["bs_high"]
             curves.append(Curve(x, steps["bs_bound"], number, low, high, dashed=True))
             changes = noise = True
     if changes:
-        title = "Batch, and the gradient noise as a batch (dashed)" if noise else "Batch"
+        title = "Batch size, and gradient diversity (dashed)" if noise else "Batch size"
         whole = [curve for curve in curves if not curve.dashed]
         numbers = _numbers([runs[curve.colour] for curve in whole], whole, "steps")
         y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])

@@ -42,6 +42,7 @@ class Recorded:
         meetings: RULE.NAME -> steps and values.
         metrics: What a script gave to `record`: name -> steps and values.
         evaluations: Their lines.
+        totals: The lines with which attempts ended.
         notes: (step, text).
         changes: Those notes that tell of changed settings.
     """
@@ -50,6 +51,7 @@ class Recorded:
     meetings: Series = field(default_factory=dict)
     metrics: Series = field(default_factory=dict)
     evaluations: list[Line] = field(default_factory=list)
+    totals: list[Line] = field(default_factory=list)
     notes: list[tuple[int, str]] = field(default_factory=list)
     changes: list[tuple[int, str]] = field(default_factory=list)
 
@@ -57,6 +59,7 @@ class Recorded:
         """Take in the part of the record that follows. Local."""
         self.steps += later.steps
         self.evaluations += later.evaluations
+        self.totals += later.totals
         self.notes += later.notes
         self.changes += later.changes
         for mine, others in ((self.meetings, later.meetings), (self.metrics, later.metrics)):
@@ -131,6 +134,8 @@ def _read_part(path: Path, start: int, stop: int) -> Recorded:
                 continue
             elif kind == "eval":
                 found.evaluations.append(line)
+            elif kind == "totals":
+                found.totals.append(line)
             elif kind == "note":
                 note = int(line.get("step") or 0), str(line.get("text"))
                 found.notes.append(note)

@@ -6,6 +6,7 @@ import csv
 import json
 import os
 from collections.abc import Iterable, Sequence
+from functools import reduce
 from io import StringIO
 from math import isfinite
 from typing import Any, Literal, cast, get_args
@@ -17,6 +18,7 @@ from hpctrain.analysis.report.settings import differing
 from hpctrain.config.toml_text import toml_value
 from hpctrain.errors import UsageError
 from hpctrain.runs.found import recorded_runs
+from hpctrain.runs.plain_text import spreadsheet_text
 from hpctrain.runs.recording.lines import MEASURED
 
 Each = Literal["evaluation", "step"]
@@ -77,11 +79,11 @@ def rows_of(histories: Sequence[History], each: Each) -> list[Row]:
 
 
 def as_csv(rows: Sequence[Row]) -> str:
-    """With a line of names first; unknown is empty. Local, pure."""
+    """Return the rows under a header line; unknown is empty, and text is never a formula. Local."""
     text = StringIO()
-    writer = csv.DictWriter(text, list(rows[0]) if rows else [], lineterminator="\n")
-    writer.writeheader()
-    writer.writerows(rows)
+    writer = csv.writer(text, lineterminator="\n")
+    for cells in (rows[0] if rows else (), *(row.values() for row in rows)):
+        writer.writerow(spreadsheet_text(c) if isinstance(c, str) else c for c in cells)
     return text.getvalue()
 
 
@@ -94,7 +96,8 @@ def _rows(history: History, keys: Sequence[str], each: Each) -> list[Row]:
     steps, evaluations = history.steps, history.evaluations
     at = np.unique(evaluations["step"])
     if history.recorded and not len(at):
-        at = steps["step"][np.isfinite([*history.recorded.values()]).all(axis=0)]
+        known = (at[np.isfinite(values)] for at, values in history.recorded.values())
+        at = np.unique(reduce(np.intersect1d, known))
     if each == "step" or not len(at):
         at = np.union1d(at, steps["step"])
     if not len(at):
@@ -117,9 +120,10 @@ def _rows(history: History, keys: Sequence[str], each: Each) -> list[Row]:
         column = np.full(len(at), np.nan)
         column[where] = evaluations[name]
         columns[f"held_out_{name}" if name in MEASURED else name] = column
-    for name, values in history.recorded.items():
+    for name, (recorded_at, values) in history.recorded.items():
         taken = name in columns or name in ("run", *keys)
-        columns[f"metrics.{name}" if taken else name] = _means(values, of_row, len(at))
+        means = _means(values, np.searchsorted(at, recorded_at), len(at))
+        columns[f"metrics.{name}" if taken else name] = means
     attempts = steps["attempt"][last] if len(steps["step"]) else last + 1
     told = [history.settings.get(int(one) if isfinite(one) else 1, {}) for one in attempts]
     lists = {name: _values(name, column) for name, column in columns.items()}

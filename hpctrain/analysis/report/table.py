@@ -9,11 +9,10 @@ from collections.abc import Sequence
 from itertools import groupby
 from math import isfinite, nan
 
-import numpy as np
-
-from hpctrain.analysis.report.history import PLACES, Columns, History, common_target
+from hpctrain.analysis.report.history import History, common_target, last_known
 from hpctrain.analysis.report.settings import differing, shown_setting
 from hpctrain.errors import UsageError
+from hpctrain.runs.plain_text import one_line
 from hpctrain.runs.recording.metrics import shown
 from hpctrain.units import UNKNOWN, size_text, time_text
 
@@ -30,6 +29,12 @@ def measured(name: str, value: float) -> str:
     return shown(name, value) if name == "accuracy" and isfinite(value) else figure(value)
 
 
+def listed(names: Sequence[str], most: int = 20) -> str:
+    """Return the first names, and how many follow. Local."""
+    more = f" and {len(names) - most:,} more" if len(names) > most else ""
+    return ", ".join(map(one_line, names[:most])) + more
+
+
 def target_metric(histories: Sequence[History], by: str = "") -> str:
     """What the runs are compared by: `by`, else what all of them keep the best of, else accuracy.
 
@@ -42,7 +47,7 @@ def target_metric(histories: Sequence[History], by: str = "") -> str:
     if by:
         names = list(dict.fromkeys(name for h in histories for name in (*h.metrics, *h.recorded)))
         if by.removeprefix("-") not in names:
-            raise UsageError(f"--by {by}: these runs have {', '.join(names) or 'no such numbers'}")
+            raise UsageError(f"--by {by}: these runs have {listed(names) or 'no such numbers'}")
         return by
     if len(kept) == 1 and all(
         one.removeprefix("-") in h.metrics for one in kept for h in histories
@@ -51,33 +56,39 @@ def target_metric(histories: Sequence[History], by: str = "") -> str:
     return "accuracy" if all("accuracy" in h.metrics for h in histories) else "loss"
 
 
-def compare(histories: Sequence[History], by: str = "") -> tuple[list[str], list[list[str]]]:
-    """Headings, and a row for each run: its name, the settings in which they differ, its numbers.
+def compare(
+    histories: Sequence[History], by: str = "", *, settings: bool = True
+) -> tuple[list[str], list[list[str]]]:
+    """Return headings and a row for each run: its name, results, totals, and settings that differ.
 
     With several runs also what each took to the best value that all of them reached. Local, pure.
 
     Args:
         histories: The runs.
         by: The number whose value that is, "-f1" where less is better; "": see `target_metric`.
+        settings: Whether the settings are included.
 
     Raises:
         UsageError: as `target_metric`.
     """
-    parts = [_settings(histories), _totals(histories), _results(histories)]
+    parts = [_results(histories), _totals(histories)]
     metric = target_metric(histories, by)
     if isfinite(target := common_target(histories, metric)):
         parts.append(_costs(histories, metric, target))
+    if settings:
+        parts.append(differing_settings(histories))
     heads = ["run", *(head for part in parts for head in part)]
     columns = [[history.name for history in histories], *(c for p in parts for c in p.values())]
-    return heads, [list(row) for row in zip(*columns, strict=True)]
+    rows = [[one_line(cell) for cell in row] for row in zip(*columns, strict=True)]
+    return [one_line(head) for head in heads], rows
 
 
 Part = dict[str, list[str]]
 """Heading -> what stands there for each run."""
 
 
-def _settings(histories: Sequence[History]) -> Part:
-    """Those that differ; "0.1 -> 0.01" where a run went on with another one."""
+def differing_settings(histories: Sequence[History]) -> Part:
+    """Return the settings that differ; "0.1 -> 0.01" where a run changed one. Local."""
     told = [list(history.settings.values()) for history in histories]
     keys = differing([one for attempts in told for one in attempts])
     return {
@@ -91,8 +102,8 @@ def _settings(histories: Sequence[History]) -> Part:
 
 
 def _totals(histories: Sequence[History]) -> Part:
-    last = [{name: _last(h.steps, name) for name in ("step", *PLACES)} for h in histories]
-    rates = [one["samples"] / one["seconds"] if one["seconds"] > 0 else nan for one in last]
+    last = [history.totals for history in histories]
+    rates = [totals["samples_per_s"] for totals in last]
     return {
         "steps": [figure(one["step"]) for one in last],
         "samples": [figure(one["samples"]) for one in last],
@@ -112,11 +123,12 @@ def _results(histories: Sequence[History]) -> Part:
         head = f"{'best' if least or name in wanted else 'highest'} {name}"
         found[head] = [measured(name, h.extreme(name, smallest=least)) for h in histories]
     for name in [] if metrics else ["loss", "accuracy"]:  # else of the held-out set
-        last = [_last(h.steps, name) for h in histories]
+        last = [last_known(h.steps[name]) for h in histories]
         if any(map(isfinite, last)):
             found[f"last {name}"] = [measured(name, value) for value in last]
     for name in dict.fromkeys(name for history in histories for name in history.recorded):
-        found[f"last {name}"] = [measured(name, _last(h.recorded, name)) for h in histories]
+        last = [last_known(h.recorded[name][1]) if name in h.recorded else nan for h in histories]
+        found[f"last {name}"] = [measured(name, value) for value in last]
     return found
 
 
@@ -130,13 +142,6 @@ def _costs(histories: Sequence[History], metric: str, target: float) -> Part:
         f"time {to}": [time_text(one.get("seconds", nan)) for one in there],
         f"sent {to}": [size_text(1e9 * one.get("gigabytes", nan)) for one in there],
     }
-
-
-def _last(columns: Columns, name: str) -> float:
-    """The last known value of a column; NaN without one."""
-    values = columns.get(name, np.empty(0))
-    values = values[np.isfinite(values)]
-    return float(values[-1]) if len(values) else float("nan")
 
 
 def as_text(heads: list[str], rows: list[list[str]], width: int | None = None) -> str:

@@ -11,6 +11,7 @@ import logging
 import math
 import os
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -27,6 +28,7 @@ from hpctrain.runs.progress import Progress, Summary
 from hpctrain.runs.recording.batch_plan import Plan
 from hpctrain.runs.recording.metrics import Kind, Recorder
 from hpctrain.runs.recording.tensorboard import TensorBoard
+from hpctrain.runs.recording.totals import BYTES, SECONDS, read_totals
 from hpctrain.runs.recording.writer import Writer
 from hpctrain.transport.communicator import BytesSource
 from hpctrain.transport.step_message import Sums
@@ -88,7 +90,8 @@ class Journal:
         self._unwritten: Sums | None = None
         """What was heard after it, until it has a line."""
         self._steps = 0
-        self._samples = 0
+        self._totals: dict[str, float] = {}
+        """Of the earlier attempts; on rank 0, after `load_totals`."""
         self._config = ""
         """Of a run that continues, until it has made a step with it."""
         self._changed: Sequence[str] = ()
@@ -162,7 +165,6 @@ class Journal:
             if self._due.due(clock.step) or self._steps == 0 or clock.done:
                 self._write_step(clock, noise)
         self._steps += 1
-        self._samples += batch_global
         self._progress.tick(clock.step, clock.progress)
         self.running(clock)
 
@@ -265,6 +267,12 @@ class Journal:
         self._write("note", clock, text=text)
         log.info("%s", text)
 
+    def warn(self, clock: Reached, text: str) -> None:
+        """Record a warning, and print it whatever the display is."""
+        if self._recorder:
+            self._recorder.write("note", clock.step, epoch=clock.epoch, text=text)
+            log.warning("warning: %s", text)
+
     def _tell_settings(self, clock: Reached) -> None:
         if self._run_folder:
             self._run_folder.keep_config(self._config)
@@ -278,25 +286,44 @@ class Journal:
         """Show lines that are not recorded, the header for one."""
         self._progress.say(lines)
 
+    def load_totals(self, clock: Reached) -> None:
+        """Read the seconds and bytes of the earlier attempts, before this one's first step."""
+        if self._run_folder and self._rank == 0:
+            self._totals = read_totals(self._run_folder.metrics, clock)
+
     def summary(
-        self, results: dict[str, float], totals: Sums, source: BytesSource, following: Sequence[str]
+        self,
+        clock: Reached,
+        results: dict[str, float],
+        attempt: Sums,
+        source: BytesSource,
+        following: Sequence[str],
     ) -> None:
-        """The closing table. `totals` are of the whole attempt, summed over ranks."""
+        """Record and show the totals of the whole run; `attempt` has this one's, over all ranks."""
+        totals = defaultdict(float, self._totals)
+        for name in SECONDS:
+            totals[name] += getattr(attempt, name) / self._size
+        for name in BYTES:
+            totals[name] = round(totals[name] + getattr(attempt, name))
+        if self._recorder and self._steps:
+            reached = {"samples": clock.samples, "epoch": clock.epoch}
+            self._recorder.write("totals", clock.step, **reached, **totals)
         self._progress.summary(
             Summary(
                 results=results,
-                steps=self._steps,
-                samples=self._samples,
-                duration_s=totals.step_s / self._size,
-                compute_s=totals.compute_s / self._size,
-                exchange_s=totals.exchange_s / self._size,
-                sync_s=totals.sync_s / self._size,
-                input_s=totals.input_s / self._size,
-                bytes_sent_intra=int(totals.bytes_sent_intra),
-                bytes_sent_inter=int(totals.bytes_sent_inter),
+                steps=clock.step,
+                samples=clock.samples - int(totals["after_samples"]),
+                duration_s=totals["step_s"],
+                compute_s=totals["compute_s"],
+                exchange_s=totals["exchange_s"],
+                sync_s=totals["sync_s"],
+                input_s=totals["input_s"],
+                bytes_sent_intra=int(totals["bytes_sent_intra"]),
+                bytes_sent_inter=int(totals["bytes_sent_inter"]),
                 bytes_source=source,
                 folder=str(self.folder),
                 following=following,
+                after_step=int(totals["after_step"]),
             )
         )
 
@@ -363,10 +390,9 @@ class Journal:
         steps = (sums.steps_timed - told.steps_timed) / self._size
         if steps == 0:
             return {}
-        names = ("step_s", "compute_s", "exchange_s", "sync_s", "input_s")
-        seconds = {n: (getattr(sums, n) - getattr(told, n)) / steps for n in names}
+        seconds = {n: (getattr(sums, n) - getattr(told, n)) / steps for n in SECONDS}
         means: dict[str, float | None] = {n: s / self._size for n, s in seconds.items()}
-        for name in ("bytes_sent_intra", "bytes_sent_inter"):
+        for name in BYTES:
             means[name] = round((getattr(sums, name) - getattr(told, name)) / steps)
         step_s = means["step_s"]
         samples = (sums.samples_timed - told.samples_timed) / steps

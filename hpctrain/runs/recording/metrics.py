@@ -1,4 +1,4 @@
-"""metrics.jsonl: a JSON line per logged step, evaluation, checkpoint and note; units in `FIELDS`.
+"""metrics.jsonl: a JSON line per logged step, evaluation, checkpoint, note and attempt (`FIELDS`).
 
 Lines are complete or absent, in step order, each step once: on resume the lines of steps after the
 checkpoint are cut off. Unknown is null. A number that is inf or NaN is null too, since JSON has no
@@ -15,10 +15,10 @@ from hpctrain.runs.formats import FORMATS
 from hpctrain.runs.recording.lines import MEASURED, JsonLines, Line
 from hpctrain.runs.recording.writer import Ask, Work, at_once
 
-Kind = Literal["step", "eval", "checkpoint", "note"]
+Kind = Literal["step", "eval", "checkpoint", "note", "totals"]
 
 _ALWAYS = {
-    "kind": ("", "step, eval, checkpoint or note"),
+    "kind": ("", "step, eval, checkpoint, note or totals"),
     "time_s": ("s", "when the line was written, since the epoch of 1970"),
     "attempt": ("", "which start of the run wrote it, from 1"),
     "step": ("steps", "optimiser steps done"),
@@ -107,6 +107,18 @@ FIELDS: dict[Kind, dict[str, tuple[str, str]]] = {
         **_ALWAYS,
         "text": ("", "a remark, such as where a run was resumed"),
         "settings": ("", "with what a resumed run goes on that was otherwise before"),
+    },
+    "totals": {
+        **_ALWAYS,
+        "step_s": ("s", "duration of the steps of all attempts so far, mean over ranks"),
+        "compute_s": ("s", "of that, forward, backward and update"),
+        "exchange_s": ("s", "of that, waiting for the exchange"),
+        "sync_s": ("s", "of that, synchronizing parameters"),
+        "input_s": ("s", "of that, waiting for data"),
+        "bytes_sent_intra": ("bytes", "sent inside nodes up to the last step, sum over ranks"),
+        "bytes_sent_inter": ("bytes", "sent between nodes up to the last step, sum over ranks"),
+        "after_step": ("steps", "where these sums begin: 0, unless earlier lines are missing"),
+        "after_samples": ("samples", "taken before that"),
     },
 }
 """Per kind of line: field -> (unit, meaning). Every line has all the fields of its kind."""

@@ -22,6 +22,7 @@ from torch import Tensor
 from hpctrain.clock import Every, Reached, Stand
 from hpctrain.errors import UsageError
 from hpctrain.runs.recording.journal import Journal
+from hpctrain.runs.recording.names import MetricNames
 from hpctrain.transport.communicator import Communicator, Handle
 from hpctrain.transport.host_memory import HostCopy
 
@@ -92,6 +93,9 @@ class MetricLogger:
         self._due.due(reached.step)
         self._names = list(_COLUMNS)
         """The names that all ranks know."""
+        self._own_names, self._all_names = MetricNames(), MetricNames()
+        """Apply the limits to the names of this rank, and to those of all ranks together."""
+        self._exceeded_limits: set[str] = set()
         self._pending: Sums = {}
         """Recorded since the last call of `step`."""
         self._rows: dict[int, _Row] = {}
@@ -117,7 +121,8 @@ class MetricLogger:
                     f"record({name}=...) takes a number or a tensor of one element; got "
                     f"{value!r:.60}. Give each number a name of its own"
                 )
-            sums[name] = number * samples, samples
+            if (admitted := self._own_names.admit(name)) is not None:
+                sums[admitted] = number * samples, samples
         _accumulate(self._pending, sums)
 
     def discard_pending(self) -> None:
@@ -155,7 +160,7 @@ class MetricLogger:
         self._assign(reached, lr)
         self._start_reduction()
         has_news = reached.step > self._start[0] or any(row.sums for row in self._rows.values())
-        if any(self._comm.allgather_json(has_news)):
+        if any(self._comm.allgather_json(has_news or self._own_names.has_warnings)):
             self._closed = self._close_window(reached)
             self._start_reduction()
         self._finish_reduction()
@@ -195,8 +200,8 @@ class MetricLogger:
     def _start_reduction(self) -> None:
         """Start the all-reduce of the closed window, if there is one. Collective.
 
-        The message has shape (2 + (every + 1) * names, 2): whether a rank has new names, the bytes
-        sent, and the total and weight of each name in each row.
+        The message has shape (2 + (every + 1) * names, 2): whether a rank has new or refused names,
+        the bytes sent, and the total and weight of each name in each row.
         """
         window, self._closed = self._closed, None
         if window is None:
@@ -214,6 +219,7 @@ class MetricLogger:
                 else:
                     row.sums[name] = pair  # sent as text when the reduction has ended
         has_new_names = any(row.sums for row in window.rows.values())
+        has_new_names |= self._own_names.has_warnings
         message = np.vstack([(has_new_names, 0), window.bytes_sent, table.reshape(-1, 2)])
         self._reducing = window, message, self._comm.iallreduce(message)
 
@@ -223,13 +229,26 @@ class MetricLogger:
             return
         (window, message, handle), self._reducing = self._reducing, None
         handle.wait()
-        new: list[tuple[int, Sums]] = []
-        if message[0, 0]:
-            own = [(index, row.sums) for index, row in window.rows.items() if row.sums]
-            new = [entry for of_rank in self._comm.allgather_json(own) for entry in of_rank]
+        new = self._gather_new_names(window) if message[0, 0] else []
         if self._comm.rank == 0:
             self._write(window, message, new)
         self._names = sorted({*self._names, *(name for _, sums in new for name in sums)})
+
+    def _gather_new_names(self, window: _Window) -> list[tuple[int, Sums]]:
+        """Return all ranks' sums under new names, by row, and warn of refused names. Collective."""
+        own = [(index, row.sums) for index, row in window.rows.items() if row.sums]
+        gathered = self._comm.allgather_json([own, self._own_names.take_warnings()])
+        admit = self._all_names.admit
+        new = [
+            (index, {name: pair for name, pair in sums.items() if admit(name) is not None})
+            for rows, _ in gathered
+            for index, sums in rows
+        ]
+        for warnings in [*(warnings for _, warnings in gathered), self._all_names.take_warnings()]:
+            for limit in sorted(warnings.keys() - self._exceeded_limits):
+                self._exceeded_limits.add(limit)
+                self._journal.warn(window.rows[min(window.rows)].reached, warnings[limit])
+        return new
 
     def _write(self, window: _Window, message: np.ndarray, new: list[tuple[int, Sums]]) -> None:
         """Write the lines of a reduced window, unless they are written. Local, on rank 0."""

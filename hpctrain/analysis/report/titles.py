@@ -1,0 +1,37 @@
+"""Chart titles for the statistics of the synchronization rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+_STATISTICS = {
+    "leader": "Replica that leads",
+    "leader_score": "Score of the leader",
+    "leader_share": "Share of recent rounds won by the leader",
+    "consensus_distance": "Distance of the replicas from their average",
+    "replica_diversity": "Diversity of the replicas' updates",
+    "centre_distance": "Distance of the replicas from the centre",
+    "centre_version": "Updates of the centre",
+    "exchanges": "Exchanges with the centre",
+    "pulls": "Pulls towards the leader",
+    "staleness": "Staleness of the leader's parameters",
+    "memory_norm": "Norm of the error-feedback residual",
+    "direction_norm": "Norm of the common update",
+    "largest_weight": "Largest weight of a replica",
+}
+
+
+def sync_titles(names: Iterable[str]) -> dict[str, str]:
+    """Return a title for each RULE.NAME, such as "0_leader.leader_score". Local.
+
+    A title names its rule if there are several.
+    """
+    parts = {name: name.partition(".") for name in names}
+    several = len({rule for rule, _, _ in parts.values()}) > 1
+    titles = {}
+    for name, (rule, _, statistic) in parts.items():
+        titles[name] = _STATISTICS.get(statistic) or statistic.replace("_", " ").capitalize()
+        position, _, kind = rule.partition("_")
+        if several and position.isdecimal():
+            titles[name] += f" (rule {int(position) + 1}: {kind})"
+    return titles
