@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 
 import numpy as np
 import torch
@@ -158,8 +158,6 @@ class Session:
         self.budget = Budget(run, comm, keeper.meter) if run.train.budget else None
         self.results: dict[str, float] = {}
         """Of the last evaluation."""
-        self.metric_names = MetricNames()
-        """Checks the names that `evaluate.metrics` returns, on rank 0."""
         self.totals = Sums()
         """This rank's seconds and bytes in its steps."""
         self.unreached = Unreached(flat, self.replicas.inside)
@@ -192,6 +190,11 @@ class Session:
     def journal(self) -> Journal:
         """The record, the status file and the display."""
         return self.keeper.journal
+
+    @cached_property
+    def metric_names(self) -> MetricNames:
+        """Checks the names that `evaluate.metrics` returns, on rank 0."""
+        return MetricNames()
 
     @property
     def spec(self) -> Spec:

@@ -251,9 +251,9 @@ def test_a_page_draws_a_bounded_number_of_charts_and_names_the_rest(tmp_path, ch
         for step in (1, 2):
             recorder.write("step", step, metrics={f"m{n}": step for n in range(4000)})
     text = page([load_history(tmp_path)], [""], by="m3999")
-    assert len(charts) == 40 + 8, "against steps, and eight against seconds too"
+    assert len(charts) == 24 + 4, "against steps, and four against seconds too"
     assert ">Recorded m3999<" in text
-    assert re.search(r"Not drawn: m39, m40, .* and 3,940 more", text)
+    assert re.search(r"Not drawn: m23, m24, .* and 3,956 more", text)
 
 
 class Elements(HTMLParser):

@@ -123,7 +123,7 @@ class History:
             return np.where(steps["step"] > after[0], planned, taken)
         is_fixed = {settings.get("batch.kind") for settings in self.settings.values()} == {"fixed"}
         may_be_short = is_fixed | (steps["epoch"] % 1 == 0) & (steps["epoch"] > 0)
-        planned = taken.copy()
+        planned = np.array(taken)
         for row in np.flatnonzero(may_be_short[1:]) + 1:
             planned[row] = np.fmax(taken[row], planned[row - 1])
         return planned

@@ -23,7 +23,7 @@ STYLE = Path(__file__).with_name("page.css")
 _SAMPLES = 12
 """Rows in the table behind a chart."""
 _MOST_MEETINGS, _MOST_NOTES = 12, 40
-MAX_CHARTED, _MAX_ON_ALL_AXES = 40, 8
+MAX_CHARTED, _MAX_ON_ALL_AXES = 24, 4
 """Of a user's own metrics: how many have a chart, and how many of these one for each axis."""
 _LONG_HEAD = 9
 _NOTHING = np.empty(0)

@@ -96,8 +96,8 @@ def _rows(history: History, keys: Sequence[str], each: Each) -> list[Row]:
     steps, evaluations = history.steps, history.evaluations
     at = np.unique(evaluations["step"])
     if history.recorded and not len(at):
-        known = (at[np.isfinite(values)] for at, values in history.recorded.values())
-        at = np.unique(reduce(np.intersect1d, known))
+        of_each = (at[np.isfinite(values)] for at, values in history.recorded.values())
+        at = np.unique(reduce(np.intersect1d, of_each))
     if each == "step" or not len(at):
         at = np.union1d(at, steps["step"])
     if not len(at):
