@@ -240,8 +240,8 @@ def _start(
     if _Running.takes_sets:
         os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"
     made = {group: hvd.ProcessSet([ranks.index(rank) for rank in group]) for group in sets}
-    with in_background():
-        hvd.init(comm=None if whole else list(ranks), process_sets=list(made.values()))
+    with in_background():  # without `comm`, a restart keeps the ranks of the last start
+        hvd.init(comm=list(ranks), process_sets=list(made.values()))
     _Running.ranks = ranks
     _Running.sets.clear()
     _Running.sets.update(made)

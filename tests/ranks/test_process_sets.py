@@ -39,10 +39,7 @@ CASES: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
             "sync": [{"kind": "average", "every": 4}],
         },
     ),
-    "topk": (
-        PAIRS,
-        {"exchange": TOPK, "batch": {"batch_global": 50, "measure": "on", "check_every": 2}},
-    ),
+    "topk": (PAIRS, {"exchange": TOPK, "batch": {"measure": "on"}, "train": {"steps": 48}}),
     "topk-clipped": (PAIRS, {"exchange": TOPK, "optimiser": {"kind": "sgd", "clip_norm": 0.1}}),
 }
 

@@ -40,12 +40,12 @@ def mean_gradient(exchange, comm):
     model = torch.nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     sync = hpctrain.attach(model, optimizer, exchange, comm=comm)
-    model(torch.tensor([1.0 + 2 * comm.rank])).sum().backward()
+    model(torch.tensor([1.0 + 2 * comm.rank])).mean().backward()
     optimizer.step()
     import horovod.torch as hvd
 
     result = model.weight.grad.item(), hvd.size() if hvd.is_initialized() else 0
-    sync.close()
+    sync.join()
     return result
 
 
