@@ -72,6 +72,7 @@ def parse_budget(given: object) -> str:
 
 DurationS = Annotated[float, BeforeValidator(parse_duration_s)]
 """A duration in seconds, written as a number or as "30m"."""
+MAX_THREADS = 4096
 
 
 class Train(Table):
@@ -121,6 +122,8 @@ class Train(Table):
             raise ValueError(
                 f"give exactly one of {', '.join(lengths)}; got {' and '.join(given) or 'none'}"
             )
+        if (self.threads or 0) > MAX_THREADS:
+            raise ValueError(f"threads = {self.threads}: the limit is {MAX_THREADS:,}")
         if self.precision != "float32" and self.dtype != "float32":
             raise ValueError(f'precision = "{self.precision}" needs dtype = "float32"')
         return self

@@ -26,6 +26,7 @@ from hpctrain.runs.formats import FORMATS, require_known
 from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.recording.lines import Line, parse, read
 from hpctrain.runs.recording.metrics import checked
+from hpctrain.runs.small_files import read_small
 from hpctrain.runs.status import read_status
 
 Kind = Literal["mlflow", "wandb"]
@@ -289,7 +290,7 @@ def _speaking_for(to: Kind) -> Iterator[None]:
 def _sent(file: Path) -> dict[str, Any]:
     """What was sent, by tracker."""
     with suppress(ValueError, RecursionError, AttributeError):
-        found = json.loads(file.read_bytes())
+        found = json.loads(read_small(file))
         parts = [part for name, part in found.items() if name != "format"]
         if all(isinstance(part, dict) and isinstance(part.get("step"), int) for part in parts):
             return dict(found)
@@ -303,7 +304,7 @@ def _is_copy(run: Path, to: Kind, mine: Mapping[str, Any]) -> bool:
     """Whether another folder sent this to the tracker, and is still there to go on with it."""
     try:
         origin = Path(mine["run"])
-        there = json.loads((origin / SENT).read_text())[to]["id"]
+        there = json.loads(read_small(origin / SENT))[to]["id"]
     except (KeyError, OSError, ValueError, TypeError):
         return False
     return origin != run.resolve() and there == mine["id"]

@@ -19,6 +19,7 @@ from hpctrain.batch.table import Replay
 from hpctrain.errors import ConfigError, require_format
 from hpctrain.state import State
 
+MAX_PLAN_BYTES = 256 << 20
 PLAN = "batch_plan.jsonl"
 """The file of a run folder that holds the plan."""
 FORMAT = 1
@@ -77,6 +78,8 @@ def read_plan(path: Path) -> list[Planned]:
         NewerFormat: a newer hpctrain wrote it.
     """
     try:
+        if not path.is_dir() and (path.stat().st_size > MAX_PLAN_BYTES or not path.is_file()):
+            raise OSError(f"it must be a regular file of at most {MAX_PLAN_BYTES >> 20} MiB")
         texts = path.read_text("utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from hpctrain.cli.output import let_errors_speak, load_run, say
+from hpctrain.launch.options import MAX_COUNT
 
 
 def calibrate(
@@ -19,7 +20,10 @@ def calibrate(
         ),
     ],
     most: Annotated[
-        int, typer.Option(metavar="16", help="Batches up to so many times the run's own.")
+        int,
+        typer.Option(
+            metavar="16", max=MAX_COUNT, help="Batches up to so many times the run's own."
+        ),
     ] = 16,
     samples: Annotated[
         int | None,

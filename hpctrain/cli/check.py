@@ -10,6 +10,7 @@ import typer
 from hpctrain.cli.arguments import Config, Set
 from hpctrain.cli.output import say
 from hpctrain.errors import DataError
+from hpctrain.launch.options import MAX_COUNT
 
 
 def check(
@@ -17,7 +18,11 @@ def check(
     set_: Set = None,
     ranks: Annotated[
         int | None,
-        typer.Option(min=1, help="Also say what memory each of so many ranks needs; reads data."),
+        typer.Option(
+            min=1,
+            max=MAX_COUNT,
+            help="Also say what memory each of so many ranks needs; reads data.",
+        ),
     ] = None,
 ) -> None:
     """Validate a configuration without MPI or GPU.

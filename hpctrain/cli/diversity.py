@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.output import let_errors_speak, load_run, make_console
+from hpctrain.launch.options import MAX_COUNT
 
 
 def diversity(
@@ -35,7 +36,11 @@ def diversity(
     erank: Annotated[
         int,
         typer.Option(
-            "--erank", metavar="N", min=0, help="Effective rank of so many gradients; 0: leave out."
+            "--erank",
+            metavar="N",
+            min=0,
+            max=MAX_COUNT,
+            help="Effective rank of so many gradients; 0: leave out.",
         ),
     ] = 256,
     layers: Annotated[bool, typer.Option("--layers", help="A line for each parameter.")] = False,

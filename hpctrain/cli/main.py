@@ -6,6 +6,7 @@ and, as a rule, the same configuration file, so their complaints would only repe
 
 from __future__ import annotations
 
+import errno
 import gc
 import os
 import socket
@@ -41,6 +42,7 @@ from hpctrain.cli.sweep import sweep
 from hpctrain.cli.verify import verify
 from hpctrain.cli.watch import watch
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError
+from hpctrain.launch.options import MAX_COUNT
 from hpctrain.runs.waiting import SAYS_AFTER_S
 from hpctrain.transport.launcher import launch_from_environment
 
@@ -175,8 +177,10 @@ def stop(run: RunArgument) -> None:
 @app.command()
 def logs(
     run: RunArgument,
-    rank: Annotated[int, typer.Option(min=0, help="Whose log.")] = 0,
-    lines: Annotated[int, typer.Option(min=1, help="How many of the last lines.")] = 40,
+    rank: Annotated[int, typer.Option(min=0, max=MAX_COUNT, help="Whose log.")] = 0,
+    lines: Annotated[
+        int, typer.Option(min=1, max=MAX_COUNT, help="How many of the last lines.")
+    ] = 40,
 ) -> None:
     """Print the end of one rank's log."""
     from hpctrain.launch.watch import unless_waiting
@@ -290,6 +294,10 @@ def run_command_line(arguments: list[str]) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_COMPLETE
     except Exception as error:
+        if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
+            limits = "255 bytes for a name and 4,095 for a path"
+            _complain(rank, f"{str(error.filename)[:60]}...: is too long; the limits are {limits}")
+            return EXIT_USAGE
         if not hasattr(error, "format_message"):
             raise
         from hpctrain.cli.mistyped import answer

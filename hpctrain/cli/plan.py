@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from hpctrain.cli.options import MAX_PLANNED_RANKS
 from hpctrain.cli.output import let_errors_speak, say
+from hpctrain.errors import UsageError
 
 if TYPE_CHECKING:
     from hpctrain.analysis.plan.network import Network
@@ -21,7 +23,8 @@ def plan(
     ] = None,
     nodes: Annotated[str, typer.Option(metavar="1,2,4,8", help="Numbers of nodes.")] = "1,2,4,8",
     ranks_per_node: Annotated[
-        int | None, typer.Option(min=1, help="Default: as many as are started here.")
+        int | None,
+        typer.Option(min=1, max=MAX_PLANNED_RANKS, help="Default: as many as are started here."),
     ] = None,
     link: Annotated[
         str,
@@ -48,16 +51,18 @@ def plan(
     One process trains for some steps as if it were one of many. Started on all ranks of a node,
     mpirun -n 4 hpctrain plan my.toml, it measures them side by side; on two nodes the link too.
     """
+    counts, batches = _numbers("--nodes", nodes), _numbers("--batch", batch)
+    if counts[-1] * (ranks_per_node or 1) > MAX_PLANNED_RANKS:
+        raise UsageError(f"--nodes {counts[-1]}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
+
     from hpctrain.analysis.plan.network import from_measured, parse_link, read_doctor
     from hpctrain.analysis.plan.planner import Question, forecasts
     from hpctrain.analysis.plan.table import HEADINGS, conclusion, row, to_json
-    from hpctrain.errors import UsageError
     from hpctrain.transport.launcher import launch_from_environment
 
     if link and network:
         raise UsageError("give --link or --network, not both")
     known = parse_link(link) if link else read_doctor(network) if network else None
-    counts, batches = _numbers("--nodes", nodes), _numbers("--batch", batch)
 
     def trials(comm: Communicator | None, found: Network, beside: int) -> None:
         def tell(line: str) -> None:
@@ -93,8 +98,6 @@ def plan(
 
 
 def _numbers(option: str, text: str) -> list[int]:
-    from hpctrain.errors import UsageError
-
     try:
         found = sorted({int(word) for word in text.split(",") if word.strip()})
     except ValueError:

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from hpctrain.cli.options import MAX_INTERVAL_S
 from hpctrain.cli.output import say
 
 
@@ -16,7 +17,12 @@ def publish(
     project: Annotated[str, typer.Option(help="Experiment or project there.")] = "hpctrain",
     url: Annotated[str, typer.Option(help="Of its server. Default: as its variables say.")] = "",
     every: Annotated[
-        float, typer.Option(min=0, help="Again every so many seconds, until the run ends; 0: once.")
+        float,
+        typer.Option(
+            min=0,
+            max=MAX_INTERVAL_S,
+            help="Again every so many seconds, until the run ends; 0: once.",
+        ),
     ] = 0.0,
 ) -> None:
     """Send a run's record to MLflow or Weights & Biases, from a login node.

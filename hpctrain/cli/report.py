@@ -85,5 +85,7 @@ def report(
 
 
 def _configuration(run: Path) -> str:
+    from hpctrain.runs.small_files import read_small
+
     file = run / "config.toml"
-    return file.read_text("utf-8", "replace") if file.is_file() else ""
+    return read_small(file).decode("utf-8", "replace") if file.is_file() else ""

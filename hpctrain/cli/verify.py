@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from hpctrain.cli.options import MAX_LOCAL_RANKS
 from hpctrain.cli.output import make_console, say
+from hpctrain.launch.options import MAX_COUNT
 
 if TYPE_CHECKING:
     from hpctrain.verify.start import Report
@@ -19,12 +21,17 @@ def verify(
         typer.Argument(metavar="PROGRAM", help="A Python script with its arguments."),
     ] = None,
     ranks: Annotated[
-        int, typer.Option(min=1, help="Number of ranks; 1 only rehearses a resume.")
+        int,
+        typer.Option(
+            min=1, max=MAX_LOCAL_RANKS, help="Number of ranks; 1 only rehearses a resume."
+        ),
     ] = 2,
     steps: Annotated[
         int,
         typer.Option(
-            min=2, help="Number of updates. The last two (of two: one) are in a second epoch."
+            min=2,
+            max=MAX_COUNT,
+            help="Number of updates. The last two (of two: one) are in a second epoch.",
         ),
     ] = 4,
     again: Annotated[

@@ -7,12 +7,15 @@ from typing import Annotated
 
 import typer
 
+from hpctrain.cli.options import MAX_INTERVAL_S
 from hpctrain.cli.output import say
 
 
 def watch(
     run: Annotated[Path, typer.Argument(metavar="RUN", help="The run folder.")],
-    every: Annotated[float, typer.Option(min=0.2, help="Seconds between two looks.")] = 5.0,
+    every: Annotated[
+        float, typer.Option(min=0.2, max=MAX_INTERVAL_S, help="Seconds between two looks.")
+    ] = 5.0,
     once: Annotated[bool, typer.Option("--once", help="Look once.")] = False,
 ) -> None:
     """Follow a run from a login node, also while its job waits; Ctrl-C leaves it alone."""

@@ -35,7 +35,9 @@ class Run(Table):
     """One training run: a field per TOML table."""
 
     name: Annotated[str, AfterValidator(_name)] = "run"
-    """Names the run folder; a blank becomes "-". Default: the file's stem."""
+    """Names the run folder; by default the file's stem. A blank becomes "-". A name beyond ASCII or
+    64 characters keeps its Latin letters and gains a hash: "Müller" becomes "Muller-HASH", a
+    Cyrillic or Chinese name "run-HASH". `--out` takes any name as it is."""
     seed: int = Field(default=0, ge=0, lt=2**32)
     """Of initial parameters, sample order, augmentation and dropout."""
     data: DataConfig

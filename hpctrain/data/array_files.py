@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.files import Root
+from hpctrain.data.files import Root, require_regular
 from hpctrain.data.rows import Rows
 from hpctrain.errors import BackendError, DataError, HpctrainError
 
@@ -59,6 +59,7 @@ def _find(root: str, file: str, key: str) -> Path:
 def _array(root: str, name: str, key: str) -> Any:
     file, _, inside = name.partition(":")
     path = _find(root, file, key)
+    require_regular(path)
     if path.suffix not in HDF5:
         _require_numpy(path)
     try:

@@ -113,7 +113,14 @@ def is_packed(path: Path) -> bool:
         return _opener(path) is not open
 
 
+def require_regular(path: Path) -> None:
+    """Raise a `DataError` for a device, pipe or socket, where reading may never end. Local."""
+    if path.exists() and not path.is_file() and not path.is_dir():
+        raise DataError(f"{path}: is a device, pipe or socket; it must be a regular file")
+
+
 def _opener(path: Path) -> Callable[[Path, str], Any]:
+    require_regular(path)
     with open(path, "rb") as file:
         start = file.read(6)
     kinds = [ending for first, ending in _STARTS.items() if start.startswith(first)]

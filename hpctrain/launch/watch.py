@@ -8,6 +8,7 @@ from pathlib import Path
 
 from hpctrain.errors import UsageError
 from hpctrain.runs import report
+from hpctrain.runs.plain_text import one_line
 from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.recording.lines import parse
 from hpctrain.runs.recording.metrics import checked
@@ -70,7 +71,7 @@ def unless_waiting(run: Path, look: Callable[[], str]) -> str:
 
 
 def _not_begun(run: Path, queued: str) -> str:
-    return f"run    {run}\nstate  its job has not begun yet\nqueue: {queued}"
+    return f"run    {one_line(run)}\nstate  its job has not begun yet\nqueue: {queued}"
 
 
 def stop(run: Path) -> str:
@@ -170,7 +171,7 @@ def _recent(record: Path) -> tuple[list[float], str]:
             if line.get("kind") == "step" and line.get("loss") is not None:
                 losses.appendleft(line["loss"])
             elif line.get("kind") == "note" and not remark:
-                remark = str(line.get("text"))
+                remark = one_line(line.get("text"))
             if number > _LOOKED_AT:
                 break
     except OSError:

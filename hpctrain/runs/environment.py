@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import hpctrain
+from hpctrain.runs.small_files import read_small
 from hpctrain.runs.status import job_id
 from hpctrain.transport.topology import Topology
 
@@ -64,7 +65,7 @@ def collect(
 def data_files(path: Path) -> Any:
     """What an env.json says of the data files of its start; None: nothing. Local."""
     try:
-        return json.loads(path.read_text("utf-8"))["data"]
+        return json.loads(read_small(path))["data"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return None
 

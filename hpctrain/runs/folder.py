@@ -26,6 +26,7 @@ from typing import Any, Literal
 from hpctrain.errors import EXIT_PROCESS_LOST, WriteError
 from hpctrain.runs.checkpoint.durable import NO_ROOM, OWNER_ONLY, reason, write_durably
 from hpctrain.runs.recording.writer import Ask, at_once
+from hpctrain.runs.small_files import read_small
 from hpctrain.runs.status import Status, read_status, this_process
 
 log = logging.getLogger(__name__)
@@ -157,7 +158,7 @@ class RunFolder:
     def _replace(self, path: Path, text: str, mode: int = 0o666) -> None:
         kept = path.with_name(f"{path.stem}.attempt-{self.attempt - 1}{path.suffix}")
         try:
-            if path.exists() and (old := path.read_bytes()) != text.encode():
+            if path.exists() and (old := read_small(path)) != text.encode():
                 write_durably(kept, old, mode)  # copied: at every moment there is a `path`
         except PermissionError:  # a colleague's env.json, whose run goes on here
             os.replace(path, kept)

@@ -22,6 +22,7 @@ from pathlib import Path
 from hpctrain.errors import require_format
 from hpctrain.runs.checkpoint.durable import reason, write_durably
 from hpctrain.runs.claim.lease import CLAIMS, newest
+from hpctrain.runs.small_files import read_small
 from hpctrain.runs.status import job_id
 
 log = logging.getLogger(__name__)
@@ -137,7 +138,7 @@ def _starts(run: Path) -> dict[Path, Start]:
     found = {}
     for file in (run / CLAIMS).glob(f"[0-9]*/{_FILE}"):
         with suppress(OSError, ValueError, KeyError, TypeError):
-            content = json.loads(file.read_bytes())
+            content = json.loads(read_small(file))
             require_format(content["format"], _FORMAT, file)
             found[file] = Start(**{one.name: content[one.name] for one in fields(Start)})
     return found

@@ -6,6 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from hpctrain.runs.small_files import read_small
+
 
 def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
     """Take out what release 0.1.0 wrote as a default and what is none today. Local.
@@ -28,7 +30,7 @@ def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
 def _is_of(path: Path, release: str) -> bool:
     """Whether the run folder around a file was written by a release of hpctrain."""
     try:
-        written = json.loads(path.with_name("env.json").read_text("utf-8"))
+        written = json.loads(read_small(path.with_name("env.json")))
         return bool(written["versions"]["hpctrain"] == release)
     except (OSError, ValueError, KeyError, TypeError):
         return False

@@ -38,6 +38,7 @@ from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.recording.lines import MEASURED, Line, parse
 from hpctrain.runs.recording.metrics import checked, shown
 from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.runs.small_files import RefusedFile, open_file, read_lines, read_small
 from hpctrain.runs.status import Status, is_running, misfits, read_status
 from hpctrain.units import size_text, time_text
 
@@ -160,8 +161,11 @@ def logs(path: Path, rank: int = 0, lines: int = 40) -> str:
     """
     file = log_path(path, rank)
     try:
-        with open(file, encoding="utf-8", errors="replace") as text:
-            return "".join(deque(text, lines)).rstrip("\n")
+        with open_file(file) as log:
+            text = b"".join(deque(read_lines(log), lines)).decode("utf-8", "replace")
+        return re.sub(r"\r\n?", "\n", text).rstrip("\n")
+    except RefusedFile:
+        raise
     except OSError:
         _status_of(path)
         names = sorted(other.stem for other in file.parent.glob("rank-*.log"))
@@ -194,7 +198,9 @@ def _status_of(path: Path) -> Status:
 
 def _problem(file: Path) -> str:
     try:
-        content = json.loads(file.read_bytes())
+        content = json.loads(read_small(file))
+    except RefusedFile as error:
+        return str(error).removeprefix(f"{file}: ")
     except OSError as error:
         return f"cannot be read: {reason(error)}"
     except (ValueError, RecursionError) as error:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hpctrain.errors import UsageError, say
 from hpctrain.runs.checkpoint.durable import reason, write_durably
+from hpctrain.runs.small_files import read_small
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +90,7 @@ class ResumeWarnings:
 def read_warnings(folder: Path) -> list[tuple[str, str]]:
     """Return a run's warnings as (category, text); none if the file cannot be read. Local."""
     try:
-        entries = json.loads((folder / FILE).read_bytes())["warnings"]
+        entries = json.loads(read_small(folder / FILE))["warnings"]
         return [(str(entry["category"]), str(entry["text"])) for entry in entries]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return []

@@ -14,6 +14,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from hpctrain.errors import require_format
+from hpctrain.runs.small_files import read_small
 
 FORMAT = 1
 
@@ -62,7 +63,7 @@ def read_status(path: Path) -> Status | None:
     """
     file = path / "status.json"
     try:
-        content = json.loads(file.read_text())
+        content = json.loads(read_small(file))
         found = {"format": None, **content}
     except (OSError, ValueError, TypeError, RecursionError):
         return None

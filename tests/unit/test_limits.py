@@ -11,6 +11,7 @@ import pandas
 import pytest
 from data_files import load as load_data
 
+from hpctrain.batch.replay import MAX_PLAN_BYTES
 from hpctrain.cli import options as cli_options
 from hpctrain.config import limits
 from hpctrain.config.read import from_mapping, load, parse_overrides
@@ -30,6 +31,7 @@ from hpctrain.errors import ConfigError, DataError, UsageError
 from hpctrain.launch import grid, job, options
 from hpctrain.launch.site import load_site
 from hpctrain.runs import small_files
+from hpctrain.table import MAX_THREADS
 from hpctrain.units import memory_text, seconds
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "limits.md"
@@ -39,6 +41,8 @@ LIMITS = {
     "nesting": limits.MAX_DEPTH,
     "digits": limits.MAX_DIGITS,
     "characters of one `--set`": limits.MAX_SET_CHARACTERS,
+    "`train.threads`": MAX_THREADS,
+    "size of the file that `batch": memory_text(MAX_PLAN_BYTES),
     "mistakes": limits.MAX_LISTED_MISTAKES,
     "size of a CSV": memory_text(text_limits.MAX_FILE_BYTES),
     "length of a line in such": memory_text(text_limits.MAX_LINE_BYTES),

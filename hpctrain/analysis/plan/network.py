@@ -29,6 +29,7 @@ from typing import Any
 from hpctrain.analysis.plan.trace import Call
 from hpctrain.doctor.network import Measured
 from hpctrain.errors import UsageError
+from hpctrain.runs.small_files import RefusedFile, read_small
 
 RING_FROM_BYTES = 1 << 20
 _PER_MESSAGE = 0.25
@@ -127,7 +128,7 @@ def read_doctor(path: Path) -> Network:
         UsageError: it is something else, or was started on one rank.
     """
     try:
-        report = json.loads(path.read_text("utf-8"))
+        report = json.loads(read_small(path, pipe=True))
         values: Mapping[str, Any] = {f["check"]: f["values"] for f in report["findings"]}
         nodes = int(report["nodes"])
         measured = []
@@ -139,6 +140,8 @@ def read_doctor(path: Path) -> Network:
                 )
         if measured:
             return from_measured(measured, nodes)
+    except RefusedFile:
+        raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
         raise UsageError(
             f"{path}: not what `mpirun -n 4 hpctrain doctor --json` prints ({error})"

@@ -16,6 +16,7 @@ import numpy as np
 
 from hpctrain.runs.recording.lines import Line, parse
 from hpctrain.runs.recording.metrics import checked
+from hpctrain.runs.small_files import read_lines
 
 STEP_FIELDS = (
     "step", "samples", "epoch", "attempt", "time_s", "loss", "accuracy", "lr", "batch_global",
@@ -114,8 +115,9 @@ def _read_part(path: Path, start: int, stop: int) -> Recorded:
     found, rows = Recorded(), []
     with open(path, "rb") as file:
         file.seek(max(start - 1, 0))
-        at = start - 1 + len(file.readline()) if start else 0
-        for raw in file:
+        lines = read_lines(file)
+        at = start - 1 + len(next(lines, b"")) if start else 0
+        for raw in lines:
             if at >= stop:
                 break
             at += len(raw)

@@ -29,6 +29,7 @@ from typing import Any
 from hpctrain.errors import DataError, UsageError, require_format
 from hpctrain.runs.checkpoint.durable import reason, sync_folder, write_durably
 from hpctrain.runs.found import nearby
+from hpctrain.runs.small_files import read_small
 from hpctrain.runs.waiting import told
 
 log = logging.getLogger(__name__)
@@ -239,7 +240,7 @@ def _own_sha256(body: dict[str, Any]) -> str:
 
 def _read_manifest(path: Path) -> dict[str, Any]:
     try:
-        manifest = json.loads(path.read_bytes())
+        manifest = json.loads(read_small(path))
         kind, version = manifest["format"], manifest["version"]
     except FileNotFoundError:
         raise DataError(f"{path}: is missing, so the checkpoint is not complete") from None

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
+from hpctrain.runs.small_files import read_small
 from hpctrain.runs.status import job_id, start_of
 
 SUCCEEDS = "HPCTRAIN_SUCCEEDS"
@@ -64,7 +65,7 @@ class Holder:
             OSError: it cannot be read.
         """
         try:
-            content = json.loads(path.read_bytes())
+            content = json.loads(read_small(path))
             return cls(**{f.name: content[f.name] for f in fields(cls) if f.name in content})
         except OSError as error:
             if error.errno in GONE:

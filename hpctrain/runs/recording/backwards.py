@@ -6,6 +6,8 @@ import io
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpctrain.runs.small_files import open_file, require_short_line
+
 _BLOCK_BYTES = 1 << 17
 
 
@@ -20,18 +22,19 @@ def newest_first(
     Raises:
         OSError: the file is missing or cannot be read.
     """
-    with open(path, "rb") as file:
+    with open_file(path) as file:
         unread = file.seek(0, io.SEEK_END)
         end = 0 if last_bytes is None else max(unread - last_bytes, 0)
         rest = b""
         while unread > end:
-            size = min(_BLOCK_BYTES, unread)
+            size = min(max(_BLOCK_BYTES, len(rest)), unread)
             unread -= size
             file.seek(unread)
             block = file.read(size) + rest
             # Up to its first line break a block holds the end of a line that starts before it.
             begun = block.find(b"\n") + 1 if unread else 0
             if unread and not begun:
+                require_short_line(file, len(block))
                 rest = block
                 continue
             rest = block[:begun]

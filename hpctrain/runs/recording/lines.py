@@ -23,6 +23,7 @@ from hpctrain.runs.claim.lease import ClaimLost
 from hpctrain.runs.folder import cannot_write
 from hpctrain.runs.recording.backwards import newest_first
 from hpctrain.runs.recording.writer import Ask, Work, at_once
+from hpctrain.runs.small_files import open_file, read_lines
 
 log = logging.getLogger(__name__)
 
@@ -164,8 +165,8 @@ def read(path: Path) -> Iterator[Line]:
     Raises:
         OSError: the file is missing or cannot be read.
     """
-    with open(path, "rb") as file:
-        for raw in file:
+    with open_file(path) as file:
+        for raw in read_lines(file):
             line = parse(raw)
             if line is not None:
                 yield line

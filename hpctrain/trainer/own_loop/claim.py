@@ -49,7 +49,8 @@ class Claim:
             )
         self.script = Path(sys.argv[0]).stem or "python"
         self.held = ExitStack()
-        name, start = name_for(self.script), start_folder(interactive=by_hand)
+        start = start_folder(interactive=by_hand)
+        name = name_for(self.script, start / RUNS)
         folder = None if named is None else start / os.path.expanduser(named)
         if comm.rank == 0:  # the others learn the folder from it
             folder = _begun_elsewhere(name, folder, start) or folder
