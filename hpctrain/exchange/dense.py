@@ -36,6 +36,7 @@ from hpctrain.transport.communicator import (
     GpuReducer,
     ScatteringReducer,
 )
+from hpctrain.transport.dense_reducer import reducer_tally
 
 if TYPE_CHECKING:
     from hpctrain.exchange.few_bits import FewBitSums, Rounding
@@ -194,6 +195,10 @@ class DenseExchange(Exchange):
             super().load_state(state)
         else:
             self._rounding.load_state(state)
+
+    def tally(self) -> dict[str, float]:
+        """Return the reducer's numbers of the last step, for metrics.jsonl. Local."""
+        return reducer_tally(self._reducer)
 
     def close(self) -> None:
         """Collective. Remove the hooks and end the reducer's threads."""

@@ -89,6 +89,12 @@ def prepare_horovod(comm: Communicator, labels: Sequence[Hashable], stall_check_
         add_process_sets(comm, labels, stall_check_s)
 
 
+def reducer_tally(reducer: DenseReducer | None) -> dict[str, float]:
+    """Return what metrics.jsonl records of a reducer's last step. Local."""
+    completed = getattr(reducer, "completed", 0)
+    return {"horovod_allreduces": completed} if completed else {}
+
+
 def _is_of_threads(comm: Communicator) -> bool:
     threads = sys.modules.get("hpctrain.transport.threads")  # only who uses them loads them
     return threads is not None and isinstance(comm, threads.ThreadCommunicator)

@@ -25,6 +25,7 @@ from hpctrain.exchange.topk.xi import measured
 from hpctrain.optimiser import AdamW
 from hpctrain.state import Counter, State
 from hpctrain.transport.communicator import DenseReducer, Handle
+from hpctrain.transport.dense_reducer import reducer_tally
 
 _AHEAD = 0.5
 """Which part of what waits AdamW's gradients are taken ahead of; see `TopkExchange.look_ahead`."""
@@ -195,7 +196,7 @@ class TopkExchange(Exchange):
             for where, values in zip(out, before, strict=True):
                 flat.params_P[where] = values
             self._told = self._shards.tally(self._choice.whole, self._board)
-            self._told |= self._choice.tally()
+            self._told |= self._choice.tally() | reducer_tally(self._reducer)
             self._choice.learn(self._board.wanted, self._exposed_s, self._pipeline.seconds, apply_s)
         if self._choice.sums_in_gradients:
             # A neighbour may still read a sum here, which the next backward overwrites.
