@@ -81,7 +81,7 @@ CLUSTER = PATH="$(CURDIR)/$(BIN):$$PATH" HPCTRAIN_REQUIRE_CLUSTER=1 OMP_NUM_THRE
 cluster-smoke: setup ## On four virtual nodes: train, stop and resume under SLURM (root)
 	@$(BIN)/python -m tests.cluster.packages && $(CLUSTER) -m smoke $(ARGS)
 
-test-cluster: setup ## All tests on virtual nodes: SLURM, PBS, Apptainer (root, up to 30 minutes)
+test-cluster: setup ## All tests on virtual nodes: SLURM, PBS, Apptainer (root, about an hour)
 	@$(BIN)/python -m tests.cluster.packages && $(BIN)/python -m tests.cluster.images.install && \
 	  $(CLUSTER) --durations=15 $(ARGS)
 

@@ -27,7 +27,7 @@ def check(
 ) -> None:
     """Validate a configuration without MPI or GPU.
 
-    It also warns if the data files are missing on this machine.
+    It also warns if the data files are missing on this machine, and reads a table of up to 32 MiB.
     """
     from hpctrain.config.read import load
 
@@ -35,6 +35,10 @@ def check(
     missing = loaded.run.data.missing()
     if missing and ranks:
         raise DataError(missing)
+    if not missing and loaded.run.data.kind in ("table", "libsvm"):
+        from hpctrain.data.preview import preview
+
+        preview(loaded.run.data)
     say(
         f"{loaded.source}: {'valid, but its data are missing' if missing else 'good'} "
         f"({loaded.run.name}: {loaded.run.data.kind}, {loaded.run.model.kind}, "

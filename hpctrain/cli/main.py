@@ -132,9 +132,13 @@ def train(
 
     A run that is continued without CONFIG.toml takes the configuration it was started with.
     """
+    from hpctrain.config.read import load
+    from hpctrain.units import option_seconds
+
+    if walltime is not None:  # refused before torch is loaded, which takes seconds
+        option_seconds("--walltime", walltime)
     # Looking for garbage among what is imported takes each rank 0.3 s, and there is none.
     gc.disable()
-    from hpctrain.config.read import load
     from hpctrain.start import launch, parse_options
 
     gc.freeze()

@@ -56,13 +56,14 @@ def plan(
         raise UsageError(f"--nodes {counts[-1]}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
 
     from hpctrain.analysis.plan.network import from_measured, parse_link, read_doctor
-    from hpctrain.analysis.plan.planner import Question, forecasts
-    from hpctrain.analysis.plan.table import HEADINGS, conclusion, row, to_json
-    from hpctrain.transport.launcher import launch_from_environment
 
     if link and network:
         raise UsageError("give --link or --network, not both")
     known = parse_link(link) if link else read_doctor(network) if network else None
+
+    from hpctrain.analysis.plan.planner import Question, forecasts
+    from hpctrain.analysis.plan.table import HEADINGS, conclusion, row, to_json
+    from hpctrain.transport.launcher import launch_from_environment
 
     def trials(comm: Communicator | None, found: Network, beside: int) -> None:
         def tell(line: str) -> None:

@@ -7,11 +7,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
-
-from hpctrain.data.augment import crop_flip
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
 _CHUNK_ROWS = 64
@@ -48,6 +46,10 @@ class ArraySamples:
         return self.expand(inputs), targets
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
+        import torch  # not at the top: `hpctrain check` reads tables without it
+
+        from hpctrain.data.augment import crop_flip
+
         inputs = np.take(self.inputs, indices, axis=0)
         if self.augment_seed is not None:
             inputs = crop_flip(inputs, self.augment_seed, epoch, indices)
@@ -64,6 +66,8 @@ class ArraySamples:
 
 def normalised(inputs: Tensor, mean_C: tuple[float, ...], std_C: tuple[float, ...]) -> Tensor:
     """(stored - mean) / std of uint8 inputs in float32; others as they are. Local."""
+    import torch
+
     if inputs.dtype != torch.uint8:
         return inputs
     # Subtract and multiply in two roundings, never fused: equal on every rank and batch size.
@@ -76,6 +80,8 @@ def _constants(
     mean_C: tuple[float, ...], std_C: tuple[float, ...], dimensions: int, device: torch.device
 ) -> tuple[Tensor, Tensor]:
     """Mean and 1 / deviation of each channel, made once: a copy to a GPU waits for it."""
+    import torch
+
     shape = (-1, *[1] * (dimensions - 2))
     mean = torch.tensor(mean_C, dtype=torch.float32).view(shape)
     scale = (1.0 / torch.tensor(std_C, dtype=torch.float64)).float().view(shape)

@@ -13,7 +13,7 @@ import numpy as np
 from hpctrain.data.arrays import ArraySamples
 from hpctrain.data.categories import categories_of, composed, spelling_remark, unified
 from hpctrain.data.csv_text import MAX_COLUMNS, read_csv, require_width
-from hpctrain.data.files import Root, Stream, with_endings
+from hpctrain.data.files import Stream
 from hpctrain.data.labels import question_about
 from hpctrain.data.node_copy import Survey, load_once
 from hpctrain.data.partition import hold_out
@@ -50,7 +50,7 @@ def load(table: NamedColumns, node: Communicator, seed: int) -> DataSets:
         ConfigError: a key does not fit the columns.
         BackendError: pandas is not installed.
     """
-    shared = load_once(node, lambda: _survey_in_memory(table))
+    shared = load_once(node, lambda: survey_table(table))
     arrays, told = shared.arrays, shared.facts
     train, test = (
         ArraySamples(arrays[f"{split}_inputs"], arrays[f"{split}_targets"])
@@ -76,16 +76,8 @@ def load(table: NamedColumns, node: Communicator, seed: int) -> DataSets:
     )
 
 
-def files_of(table: NamedColumns) -> dict[str, Path]:
-    """As `Source.files`. Local."""
-    root, found = Root.of(table.root), {}
-    for key in ("train", "test"):
-        if name := getattr(table, key):
-            found[key] = root.find(f"the table of data.{key}", with_endings(name), key=key)
-    return found
-
-
-def _survey_in_memory(table: NamedColumns) -> Survey:
+def survey_table(table: NamedColumns) -> Survey:
+    """Parse the table's files and decide what is learnt from them. Local; raises as `load`."""
     try:
         return _survey(table)
     except MemoryError:
@@ -101,7 +93,7 @@ def _survey(table: NamedColumns) -> Survey:
     except ImportError:
         need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
-    files, table = files_of(table), _with_composed_names(table)
+    files, table = table.files(), _with_composed_names(table)
     path, frames = files["train"], {key: _read(file, table) for key, file in files.items()}
     inputs, targets, left_out = _chosen(table, files, frames)
     whole = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)

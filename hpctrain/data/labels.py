@@ -5,8 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from torch import Tensor
-from torch.utils.data import Subset, TensorDataset
 
 _AT_ONCE = 1 << 24
 _FIRST = 1000
@@ -17,6 +15,8 @@ _MOST_CLASSES = 1000
 
 def whole_set(dataset: Any) -> Any:
     """What `random_split` and others took a part of. Local."""
+    from torch.utils.data import Subset  # `hpctrain check` reads tables without torch
+
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
     return dataset
@@ -24,6 +24,8 @@ def whole_set(dataset: Any) -> Any:
 
 def targets_of(dataset: Any) -> Any:
     """All targets, if the data set has them in one place; else None. Local."""
+    from torch.utils.data import TensorDataset
+
     if isinstance(dataset, TensorDataset) and len(dataset.tensors) == 2:
         return dataset.tensors[1]
     return getattr(dataset, "targets", None)
@@ -92,4 +94,4 @@ def question_about(values: Any) -> str:
 
 def _plain(values: Any) -> Any:
     """NumPy does not know bfloat16."""
-    return values.detach().double() if isinstance(values, Tensor) else values
+    return values.detach().double() if hasattr(values, "detach") else values

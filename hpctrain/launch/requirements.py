@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 
 from hpctrain.errors import UsageError
+from hpctrain.runs.small_files import read_small
 
 MAX_REQUIREMENTS_BYTES = 16 * 2**20
 
@@ -74,17 +75,10 @@ def _local_path(line: str) -> str | None:
 def _read_text(file: Path) -> str:
     """Decode the file as pip does: UTF-8, or UTF-16 as PowerShell writes it."""
     try:
-        if file.exists() and not file.is_file():
-            raise UsageError(f"--requirements {file}: give a regular file with one package a line.")
-        with file.open("rb") as source:
-            data = source.read(MAX_REQUIREMENTS_BYTES + 1)
+        data = read_small(file, MAX_REQUIREMENTS_BYTES)
     except OSError as error:
-        raise UsageError(f"--requirements {file}: {error.strerror}.") from None
-    if len(data) > MAX_REQUIREMENTS_BYTES:
-        raise UsageError(
-            f"--requirements {file}: larger than the limit of {MAX_REQUIREMENTS_BYTES >> 20} MiB. "
-            "Give a text file with one package a line."
-        )
+        reason = f"{file}: {error.strerror}" if error.strerror else str(error)
+        raise UsageError(f"--requirements {reason}") from None
     utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         return data.decode("utf-16" if utf16 else "utf-8-sig")

@@ -58,13 +58,15 @@ def test_its_script_imports_only_what_every_installation_has():
     assert set(imported) == {"torch", "hpctrain"}
 
 
-def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch):
-    """Those of make are the first stages of .ci/run; jobs are written but not submitted."""
+def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch, data_root):
+    """Those of make are the first stages of .ci/run; tests/cluster builds images and submits."""
     blocks = re.findall(r"^```sh\n(.*?)^```", (ROOT / "README.md").read_text(), re.S | re.M)
     commands = [shlex.split(line, comments=True) for line in "".join(blocks).splitlines()]
     assert commands[:3] == [["make", "demo"], ["make", "test"], [".", ".venv/bin/activate"]]
     (tmp_path / "docs").symlink_to(ROOT / "docs")
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HPCTRAIN_DATA_MIRROR", data_root.as_uri())
+    monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     for words in commands[3:]:
         if words[:2] == ["mpirun", "-n"]:
             ended = run_ranks(int(words[2]), "-m", *words[3:], cwd=tmp_path)
@@ -72,6 +74,8 @@ def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch):
             words, target = (words[:-2], words[-1]) if ">" in words else (words, None)
             if words[1] == "submit":
                 words.insert(2, "--dry-run")
+            if words[1] == "container":
+                words.append("--dry-run")
             ended = subprocess.run(
                 [sys.executable, "-m", *words],
                 env=os.environ | {"PATH": str(Path(sys.executable).parent)},  # without sbatch
@@ -81,3 +85,4 @@ def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch):
             if target:
                 Path(target).write_text(ended.stdout)
         assert ended.returncode == 0, (words, ended.stderr)
+        assert "hpctrain: warning" not in ended.stderr, words

@@ -439,7 +439,7 @@ def test_requirements_are_installed_with_the_torch_that_they_pin(tools, capsys, 
         (b"dist/mine-1.0-py3-none-any.whl", "cannot see dist/mine"),
         (b"mine @ file:///home/me/mine", "cannot see /home/me/mine"),
         (b"# caf\xe9", "Save the file as UTF-8"),
-        (b"#" * 2**24, "limit of 16 MiB"),
+        (b"#" * 2**24, "larger than 16 MiB, the limit"),
     ],
     ids=range(9),
 )

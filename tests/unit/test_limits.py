@@ -5,6 +5,8 @@ from __future__ import annotations
 import gzip
 import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pandas
@@ -29,8 +31,10 @@ from hpctrain.data import (
 )
 from hpctrain.errors import ConfigError, DataError, UsageError
 from hpctrain.launch import grid, job, options
+from hpctrain.launch.requirements import MAX_REQUIREMENTS_BYTES
 from hpctrain.launch.site import load_site
 from hpctrain.runs import small_files
+from hpctrain.runs.recording import names
 from hpctrain.table import MAX_THREADS
 from hpctrain.units import memory_text, seconds
 
@@ -62,6 +66,9 @@ LIMITS = {
     "`verify --ranks`": cli_options.MAX_LOCAL_RANKS,
     "ranks that `plan`": cli_options.MAX_PLANNED_RANKS,
     "seconds of `--every`": cli_options.MAX_INTERVAL_S,
+    "size of the file of `--req": memory_text(MAX_REQUIREMENTS_BYTES),
+    "metric names": names.MAX_NAMES,
+    "characters of a metric": names.MAX_NAME_LENGTH,
     "size of a JSON file": memory_text(small_files.MAX_JSON_BYTES),
     "length of a line in `metrics": memory_text(small_files.MAX_JSON_BYTES),
 }
@@ -234,3 +241,19 @@ def test_a_table_that_does_not_fit_into_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(pandas, "read_csv", fail)
     with pytest.raises(DataError, match="does not fit into this process's memory"):
         table(tmp_path, ["1,2"])
+
+
+@pytest.mark.parametrize(("cell", "code"), [("2.5", 0), ("1e200", 65)])
+def test_check_reads_a_small_table_without_torch(cell, code, tmp_path):
+    (tmp_path / "t.csv").write_text(f"a,y\n{cell},0.5\n" + "1.5,2.5\n3.5,0.25\n" * 10)
+    data = 'data = { kind = "table", train = "t.csv", targets = "y" }'
+    (tmp_path / "t.toml").write_text(GOOD.replace('data.kind = "synthetic"', data))
+    program = (
+        "import sys; from hpctrain.cli.main import run_command_line as run; "
+        "print(run(['check', 't.toml']), 'torch' in sys.modules)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True
+    )
+    assert done.stdout.splitlines()[-1] == f"{code} False"
+    assert ("the limit is 1e+100" in done.stderr) == bool(code)

@@ -1,0 +1,82 @@
+"""The README's path from an installed wheel to all four methods in Apptainer under SLURM."""
+
+from __future__ import annotations
+
+import functools
+import http.server
+import os
+import re
+import shlex
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.container_jobs import finish, hand_to_user, preempt
+from tests.cluster.images.build import image, install_wheel
+from tests.cluster.site import ROOT, Site, reach
+from tests.cluster.slurm import Slurm
+from tests.full_run import activity
+from tests.recorded import lines
+
+pytestmark = [pytest.mark.data, pytest.mark.timeout(2400)]
+
+
+@pytest.fixture
+def mirror(data_root: Path) -> Iterator[str]:
+    """A local server that stands for the publisher of Fashion-MNIST."""
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=data_root)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+def readme_commands() -> list[str]:
+    text = (ROOT / "README.md").read_text().partition("## All four methods in one job")[2]
+    block = text.partition("```sh\n")[2].partition("```")[0]
+    return [line.partition(" #")[0].strip() for line in block.splitlines()]
+
+
+def test_five_commands_lead_to_a_job_with_all_four_methods(
+    slurm: Slurm, site: Site, mirror: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    installed = tmp_path_factory.mktemp("wheel")
+    install_wheel(installed)
+    example, data, build, submit, status = readme_commands()
+    environment = {name: text for name, text in os.environ.items() if name != "HPCTRAIN_DATA"}
+    environment |= {"PYTHONPATH": str(installed), "HPCTRAIN_DATA_MIRROR": mirror, "no_proxy": "*"}
+    for command in (example, data, f"{build} --dry-run"):
+        subprocess.run(command, shell=True, cwd=site.folder, env=environment, check=True)
+    # The same command builds this image, with a local base in place of the registry's.
+    (site.folder / build.split()[-1]).symlink_to(image("openmpi").path)
+
+    hand_to_user(site)
+    login = ["env", "-u", "HPCTRAIN_DATA", f"PYTHONPATH={installed}", "TMPDIR=/dev/shm"]
+    output = slurm.call(*login, *site.prefix, *shlex.split(submit), cwd=site.folder)
+    assert "warning" not in output
+    (job,) = re.findall(r"^job +(\S+)", output, re.MULTILINE)
+    run = site.folder / "runs/full"
+    reach(slurm, job, run, 100, limit_s=600)
+    step = preempt(slurm, site, job, run)
+    log = finish(slurm, site, job, run, timeout_s=1200)
+
+    assert f"continues after step {step}" in log
+    assert "caution" not in log
+    for text in (
+        "8 ranks on 4 nodes (2+2+2+2)",
+        "dense, horovod:",
+        "in a process set of 2 ranks",
+        "leader over group",
+        "sparse all-gather",
+        "gradient diversity",
+    ):
+        assert text in log
+    accuracy = lines(run, "eval")[-1]["accuracy"]
+    print(f"\npreempted at step {step}; accuracy {accuracy:.2%}; {activity(run)}")
+    assert accuracy >= 0.88
+    for attempt in (1, 2):
+        assert min(activity(run, attempt).values()) > 0, activity(run, attempt)
+    assert "complete" in slurm.call(*login, *shlex.split(status), cwd=site.folder)
