@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from hpctrain.data.augment import crop_flip
+
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
@@ -47,8 +49,6 @@ class ArraySamples:
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         import torch  # not at the top: `hpctrain check` reads tables without it
-
-        from hpctrain.data.augment import crop_flip
 
         inputs = np.take(self.inputs, indices, axis=0)
         if self.augment_seed is not None:

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from hpctrain.data.files import Stream, require_whole, without_mark
-from hpctrain.data.seeding import Purpose, generator
+from hpctrain.data.random_streams import Purpose, generator
 from hpctrain.errors import DataError
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from hpctrain.data.arrays import normalised
 from hpctrain.data.files import walk
 from hpctrain.data.node_copy import agree
 from hpctrain.data.partition import hold_out
-from hpctrain.data.seeding import Purpose, sample_bits
+from hpctrain.data.random_streams import Purpose, sample_bits
 from hpctrain.data.source import at_most, check_images
 from hpctrain.data.spec import THE_SAME, DataSets, Spec
 from hpctrain.data.table import ImageFolder

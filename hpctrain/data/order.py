@@ -29,7 +29,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from hpctrain.data.seeding import Purpose, generator
+from hpctrain.data.random_streams import Purpose, generator
 from hpctrain.errors import ConfigError
 from hpctrain.state import Counter, Placed, State
 

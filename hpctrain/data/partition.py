@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpctrain.data.seeding import Purpose, generator
+from hpctrain.data.random_streams import Purpose, generator
 from hpctrain.data.spec import Samples
 from hpctrain.data.table import Source
 from hpctrain.errors import ConfigError, DataError

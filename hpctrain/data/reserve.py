@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from hpctrain.data.nested import Part
-from hpctrain.data.seeding import Purpose, generator
+from hpctrain.data.random_streams import Purpose, generator
 from hpctrain.data.spec import Samples, StoredSamples
 from hpctrain.errors import ConfigError
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from hpctrain.data.arrays import ArraySamples
 from hpctrain.data.node_copy import Survey, load_once
-from hpctrain.data.seeding import Purpose, generator
+from hpctrain.data.random_streams import Purpose, generator
 from hpctrain.data.source import at_most
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.data.table import Synthetic

@@ -29,7 +29,8 @@ import torch.multiprocessing
 from torch.utils.data import Dataset
 from torch.utils.data._utils import worker
 
-from hpctrain.data.seeding import Purpose, sample_bits, seeded
+from hpctrain.data.random_streams import Purpose, sample_bits
+from hpctrain.data.seeding import seeded
 from hpctrain.data.signals import FOR_THE_RANK, held_back
 from hpctrain.errors import DataError, WorkerLost
 from hpctrain.transport.worker_sockets import require_short_tmpdir

@@ -17,7 +17,8 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Sampler
 
-from hpctrain.data.seeding import Purpose, SeedingIndex, sample_bits, seeded
+from hpctrain.data.random_streams import Purpose, sample_bits
+from hpctrain.data.seeding import SeedingIndex, seeded
 from hpctrain.trainer.own_loop.loader_fingerprint import KEPT_INDICES
 
 _SEEDS = 1024

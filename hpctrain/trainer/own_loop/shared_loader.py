@@ -26,7 +26,7 @@ from torch.utils.data import (
     Subset,
 )
 
-from hpctrain.data.seeding import Purpose, sample_bits
+from hpctrain.data.random_streams import Purpose, sample_bits
 from hpctrain.errors import UsageError
 from hpctrain.state import shard_bounds
 from hpctrain.trainer.own_loop.loader_fingerprint import KEPT_INDICES
