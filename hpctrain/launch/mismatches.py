@@ -11,6 +11,9 @@ from hpctrain.config.layout import layout_warnings
 from hpctrain.config.run import Run
 from hpctrain.launch.job import Job
 
+_MAX_CHECKED_RANKS = 65_536
+"""The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
+
 
 def find_mismatches(run: Run, job: Job, environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each way in which a configuration does not fit its job. Local.
@@ -25,6 +28,7 @@ def find_mismatches(run: Run, job: Job, environment: Mapping[str, str]) -> Itera
             'the job asks for GPUs, but train.device = "cpu" leaves them idle. Delete that line, '
             "or add --set train.device=auto"
         )
-    yield from layout_warnings(run, job.nodes, job.ranks_per_node, gpus=job.gpus_per_node > 0)
+    if job.nodes * job.ranks_per_node <= _MAX_CHECKED_RANKS:
+        yield from layout_warnings(run, job.nodes, job.ranks_per_node, gpus=job.gpus_per_node > 0)
     if missing := run.data.missing(environment):
         yield missing

@@ -60,12 +60,12 @@ def job_for(request: Request) -> tuple[Site, Job]:
         name = name_for(script_of(words) if words else str(merged(own, request.set)[0]["name"]))
         name = name if name[:1].isalpha() else f"run-{name}"  # schedulers want a letter first
     out = request.out or Path("runs", name)
-    staged, budgets, configurations = False, {}, []
+    staged, budgets, configurations = False, {}, {}
     for run in () if request.program else runs:  # a mistake must not wait in a queue
         config = request.config or config_of(run.folder(out))
         loaded = load(config, [*request.set, *run.settings])
         require_same_settings(run.folder(out), loaded)
-        configurations.append(loaded.run)
+        configurations[loaded.run.model_dump_json(exclude={"seed"})] = loaded.run
         if budget := loaded.run.train.budget:
             budgets[str(run.folder(out))] = budget
         staged |= "TMPDIR" in getattr(loaded.run.data, "stage", "")
@@ -108,7 +108,9 @@ def job_for(request: Request) -> tuple[Site, Job]:
         command=request.command,
     )
     environment = {**os.environ, **site.environment, **variables}
-    found = (text for run in configurations for text in find_mismatches(run, job, environment))
+    found = (
+        text for run in configurations.values() for text in find_mismatches(run, job, environment)
+    )
     return site, replace(job, warnings=tuple(dict.fromkeys(found)))
 
 

@@ -247,6 +247,7 @@ def test_what_would_go_wrong_after_the_queue_is_said_before(submit, monkeypatch,
     full += ("--env=HPCTRAIN_DATA=elsewhere",)
     assert "warning" not in submit(*full, "--nodes=4", "--ranks-per-node=2")[2]
     assert "warning: one rank per node" in submit(*full, "--nodes=4")[2]
+    assert submit(*full, "--nodes=999999", "--ranks-per-node=999999")[0] == 0
     on_cpu = ("--nodes=4", "--gpus-per-node=2", "--set=train.device=cpu")
     assert 'warning: the job asks for GPUs, but train.device = "cpu"' in submit(*full, *on_cpu)[2]
 
