@@ -29,10 +29,12 @@ def say(text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None 
         file: Where to; None: standard output.
     """
     text = printable(text)
+    stream = file or sys.stdout
     try:
-        print(text, end=end, flush=flush, file=file)
+        text.encode(getattr(stream, "encoding", None) or "utf-8")
     except UnicodeEncodeError:
-        print("".join(map(_in_ascii, text)), end=end, flush=flush, file=file)
+        text = "".join(map(_in_ascii, text))
+    print(text, end=end, flush=flush, file=stream)
 
 
 def _in_ascii(character: str) -> str:
