@@ -308,10 +308,15 @@ def test_refusals(change, message, tmp_path):
         from_mapping(BASE | change)
 
 
+def test_overlapping_groups_are_refused_before_the_start():
+    rule = {"kind": "average", "scope": "group"}
+    with pytest.raises(ConfigError, match="rank 1 is in group 0 and in group 1"):
+        from_mapping(BASE | {"sync": [rule], "topology": {"groups": [[0, 1], [1, 2, 3]]}})
+
+
 @pytest.mark.parametrize(
     ("groups", "message"),
     [
-        ([[0, 1], [1, 2, 3]], "rank 1 is in group 0 and in group 1"),
         ([[0, 1], [2]], "no group has rank"),
         ([[0, 1], [2, 3, 4]], "names rank 4"),
         ([[0, 1], [2, 3]], "never bring rank 0 and rank 2 together"),
