@@ -151,7 +151,10 @@ def render(job: Job, site: Site) -> str:
                 + '"$script"',
             ),
             find_preemptible=(
-                'preemptible=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M | grep -vx OFF)',
+                'mode=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M)',
+                '[ -n "$mode" ] ||',
+                '    echo "job $job: sinfo named no PreemptMode: a preemption will not save first"',
+                'preemptible=$(grep -vx OFF <<<"$mode")',
             ),
         ),
     )

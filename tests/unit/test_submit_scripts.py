@@ -618,6 +618,7 @@ exec "$@"
         ("REQUEUE", False, True, False),
         ("OFF", True, True, True),
         ("REQUEUE", None, False, False),
+        ("", None, True, False),
     ],
 )
 def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
@@ -638,7 +639,7 @@ def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
     assert (code, fakes.starts) == (0, 1), log
     used = Path((fakes.folder / "image").read_text().strip())
     assert used.name == ("image" if unpacked else "my image.sif")
-    assert ("a preemption will not save first" in log) == (not room)
+    assert ("a preemption will not save first" in log) == (not room or not mode)
     tried = unpacked or not room
     assert ("--sharens" in (fakes.folder / "apptainer-calls").read_text()) == (not tried)
     assert list(fakes.folder.glob("hpctrain-image.*")) == ([] if tried else [left_by_a_killed_job])
@@ -661,8 +662,9 @@ def test_mpirun_runs_with_sigterm_blocked(old_env, fakes, tmp_path):
     fakes.add("mpirun", f"#!{sys.executable}\nimport signal\nprint(signal.pthread_sigmask(0, []))")
     if old_env:
         fakes.add("env", '#!/bin/bash\n[[ $1 != --block* ]] && exec /usr/bin/env "$@"')
-    _, log = fakes.run(render(JOB, Site(scheduler="slurm")), tmp_path)
+    _, log = fakes.run(render(JOB, Site(scheduler="slurm", agent="ssh")), tmp_path)
     assert "{<Signals.SIGTERM: 15>}" in log
+    assert ("over ssh, a preemption will not save first" in log) == old_env
 
 
 @pytest.mark.parametrize(("time", "requeued"), [("2026-01-02T03:04:05", True), ("N/A", False)])

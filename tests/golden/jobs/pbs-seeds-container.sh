@@ -119,6 +119,8 @@ if env --block-signal=TERM true 2>/dev/null; then
         sed -nE 's/^[A-Za-z_ ]*_(rsh|ssh)_agent *= *"?([^"]*).*/\2/p' | tail -n 1)
     remote_shell="env --block-signal=TERM ${remote_shell:-ssh}"
     export OMPI_MCA_plm_rsh_agent="$remote_shell" PRTE_MCA_plm_ssh_agent="$remote_shell"
+else
+    echo "job $job: env lacks --block-signal: over ssh, a preemption will not save first"
 fi
 image=hpctrain.sif
 preemptible=

@@ -69,7 +69,10 @@ launch+=(--cpus-per-task="$SLURM_CPUS_PER_TASK")
 launch+=(--kill-on-bad-exit=0 --wait=30)
 launch+=(--cpu-bind=cores)
 image=hpctrain-mpich.sif
-preemptible=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M | grep -vx OFF)
+mode=$(sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M)
+[ -n "$mode" ] ||
+    echo "job $job: sinfo named no PreemptMode: a preemption will not save first"
+preemptible=$(grep -vx OFF <<<"$mode")
 # A preemption sends SIGTERM to every process of the job. Apptainer's shared namespace and its mount
 # of the image file would end, and the ranks with them. So each node unpacks the image.
 unpack='trap : TERM
