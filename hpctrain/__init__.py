@@ -34,37 +34,51 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from hpctrain.analysis.report.rows import read
-    from hpctrain.launch.submitted import submit
-    from hpctrain.start import train
-    from hpctrain.trainer.own_loop.attach import attach, share
-    from hpctrain.trainer.own_loop.reconciled import reconcile
-    from hpctrain.trainer.own_loop.this_rank import device, local_rank, node_mesh, rank, size
-    from hpctrain.trainer.own_loop.track import track
+    from hpctrain.analysis.report.export_rows import read
+    from hpctrain.custom_loop.attach import attach, share
+    from hpctrain.custom_loop.dist_info import device, local_rank, node_mesh, rank, size
+    from hpctrain.custom_loop.reconcile import reconcile
+    from hpctrain.custom_loop.track import track
+    from hpctrain.launch.python_api import submit
+    from hpctrain.trainer.entrypoint import train
 
 _OFFERED = {
-    "attach": "hpctrain.trainer.own_loop.attach",
-    "device": "hpctrain.trainer.own_loop.this_rank",
-    "local_rank": "hpctrain.trainer.own_loop.this_rank",
-    "node_mesh": "hpctrain.trainer.own_loop.this_rank",
-    "rank": "hpctrain.trainer.own_loop.this_rank",
-    "read": "hpctrain.analysis.report.rows",
-    "reconcile": "hpctrain.trainer.own_loop.reconciled",
-    "share": "hpctrain.trainer.own_loop.attach",
-    "size": "hpctrain.trainer.own_loop.this_rank",
-    "submit": "hpctrain.launch.submitted",
-    "track": "hpctrain.trainer.own_loop.track",
-    "train": "hpctrain.start",
+    "attach": "hpctrain.custom_loop.attach",
+    "device": "hpctrain.custom_loop.dist_info",
+    "local_rank": "hpctrain.custom_loop.dist_info",
+    "node_mesh": "hpctrain.custom_loop.dist_info",
+    "rank": "hpctrain.custom_loop.dist_info",
+    "read": "hpctrain.analysis.report.export_rows",
+    "reconcile": "hpctrain.custom_loop.reconcile",
+    "share": "hpctrain.custom_loop.attach",
+    "size": "hpctrain.custom_loop.dist_info",
+    "submit": "hpctrain.launch.python_api",
+    "track": "hpctrain.custom_loop.track",
+    "train": "hpctrain.trainer.entrypoint",
 }
 """Where the functions of this package are; their modules are loaded when they are asked for."""
 
 _MOVED = {
-    "hpctrain.census": "hpctrain.noise.whole_set",
-    "hpctrain.forms": "hpctrain.noise.form",
-    "hpctrain.runs.record": "hpctrain.runs.recording.metrics",
-    "hpctrain.runs.signals": "hpctrain.trainer.stop",
+    "hpctrain.batch.table": "hpctrain.batch.config",
+    "hpctrain.census": "hpctrain.noise.full_dataset_diversity",
+    "hpctrain.exchange.parts": "hpctrain.exchange.compressed_base",
+    "hpctrain.exchange.ready": "hpctrain.exchange.bucket_hooks",
+    "hpctrain.exchange.table": "hpctrain.exchange.config",
+    "hpctrain.exchange.topk.shards": "hpctrain.exchange.topk.compression_groups",
+    "hpctrain.exchange.topk.sparse": "hpctrain.exchange.topk.sparse_allgather",
+    "hpctrain.forms": "hpctrain.noise.estimator_choice",
+    "hpctrain.noise.whole_set": "hpctrain.noise.full_dataset_diversity",
+    "hpctrain.regularise.table": "hpctrain.regularise.config",
+    "hpctrain.runs.record": "hpctrain.runs.metrics.metrics_file",
+    "hpctrain.runs.signals": "hpctrain.trainer.stop_request",
     "hpctrain.stats": "hpctrain.noise",
+    "hpctrain.stats.average": "hpctrain.noise.running_average",
+    "hpctrain.stats.epoch": "hpctrain.noise.epoch_diversity",
     "hpctrain.stats.noise": "hpctrain.noise.estimate",
+    "hpctrain.stats.per_sample": "hpctrain.noise.per_sample_gradients",
+    "hpctrain.stats.skew": "hpctrain.noise.data_skew",
+    "hpctrain.sync.table": "hpctrain.sync.config",
+    "hpctrain.table": "hpctrain.config_base",
 }
 """Documented import paths of earlier releases, and where their modules are now."""
 
@@ -104,6 +118,6 @@ class _Moved(MetaPathFinder, Loader):
 sys.meta_path.insert(0, _Moved())
 
 # Schedulers ask a job to stop while its script still loads.
-importlib.import_module("hpctrain.trainer.stop").note_while_loading()
+importlib.import_module("hpctrain.trainer.stop_request").note_while_loading()
 # Notes the working directory, which a script may change before it calls `track`.
-importlib.import_module("hpctrain.trainer.own_loop.variables")
+importlib.import_module("hpctrain.custom_loop.env_vars")

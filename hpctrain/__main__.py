@@ -7,7 +7,7 @@ import sys
 
 def main() -> None:
     """Run the command line and exit with its documented code."""
-    from hpctrain.trainer.stop import note_early_signals
+    from hpctrain.trainer.stop_request import note_early_signals
 
     note_early_signals()
     from hpctrain.cli.main import run_command_line

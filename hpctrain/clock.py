@@ -7,8 +7,8 @@ from typing import Protocol
 
 import torch
 
+from hpctrain.config_base import Train
 from hpctrain.state import Counter, Placed, State
-from hpctrain.table import Train
 
 NO_END = 2**62
 """`Clock.total_samples` of a run whose end is not known yet."""

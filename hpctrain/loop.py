@@ -17,12 +17,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.data.held_out import held_out
+from hpctrain.config_base import load_function
+from hpctrain.data.eval_loader import held_out
 from hpctrain.data.loader import Batch
-from hpctrain.data.nested import Part
-from hpctrain.data.order import held_out_parts
+from hpctrain.data.nested_batch import Part
+from hpctrain.data.sampler import held_out_parts
 from hpctrain.errors import ConfigError, DataError, NonFinite
-from hpctrain.models.layers import uncompiled
+from hpctrain.models.compile_and_checkpoint import uncompiled
 from hpctrain.models.loss import (
     counts,
     counts_differ,
@@ -31,13 +32,12 @@ from hpctrain.models.loss import (
     per_sample_loss,
 )
 from hpctrain.models.module_state import plain_state
-from hpctrain.table import load_function
-from hpctrain.trainer import memory
-from hpctrain.trainer.agreement import News
-from hpctrain.trainer.own_metrics import OwnMetrics
+from hpctrain.trainer import memory_report
+from hpctrain.trainer.control_plane import News
+from hpctrain.trainer.custom_metrics import OwnMetrics
 from hpctrain.trainer.session import AskedStep, Session
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.step_message import Sums
+from hpctrain.transport.control_message import Sums
 
 
 def run_training(session: Session) -> str | None:
@@ -443,5 +443,5 @@ def dry_run(session: Session) -> list[str]:
     return [
         f"dry run   one batch of {batch.batch_global} samples went through, and held-out ones; no "
         "file was written",
-        *memory.report(session),
+        *memory_report.report(session),
     ]

@@ -19,13 +19,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from hpctrain.config.run import Run
-from hpctrain.data.order import SampleOrder
+from hpctrain.config.run_config import Run
+from hpctrain.data.sampler import SampleOrder
 from hpctrain.data.spec import DataSets
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise import Sam
-from hpctrain.sync.mixing import mixing_matrix
-from hpctrain.trainer.random_state import RandomState
+from hpctrain.sync.gossip_mixing import mixing_matrix
+from hpctrain.trainer.rng_state import RandomState
 from hpctrain.transport.threads import run_threads
 
 

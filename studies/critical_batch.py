@@ -34,11 +34,11 @@ import numpy as np
 
 from benchmarks.figures import BLACK, BLUE, RED, panels_of, read_record
 from benchmarks.machine import describe_machine
-from hpctrain.batch.lr import LrConfig
-from hpctrain.config.read import from_mapping
-from hpctrain.data.order import SampleOrder
+from hpctrain.batch.lr_schedule import LrConfig
+from hpctrain.config.loader import from_mapping
+from hpctrain.data.sampler import SampleOrder
 from hpctrain.loop import run_training
-from hpctrain.trainer.build import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_session
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 

@@ -35,9 +35,9 @@ import torch
 
 from benchmarks.figures import BLUE, GREY, RED, panels_of, read_record
 from benchmarks.machine import describe_machine
-from hpctrain.config.read import from_mapping
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 from studies import batched
 from studies.sharpness import examine

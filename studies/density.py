@@ -25,7 +25,13 @@ import numpy as np
 
 from benchmarks.figures import BLUE, GREY, RED, panels_of, read_record
 from benchmarks.machine import describe_machine
-from hpctrain.exchange.topk.density import BitCost, PacketCost, best_count, descent, payload_bits
+from hpctrain.exchange.topk.density_cost import (
+    BitCost,
+    PacketCost,
+    best_count,
+    descent,
+    payload_bits,
+)
 from studies.logistic import L2, Logistic, read_w8a
 from studies.xi import xi_mnist, xi_w8a
 

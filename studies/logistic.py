@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.data.libsvm_text import read_examples
+from hpctrain.data.sources.libsvm_parser import read_examples
 
 L2 = 1e-4
 

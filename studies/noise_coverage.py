@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.noise.average import NoiseAverage
+from hpctrain.noise.confidence_interval import BLOCKS, ratio_of
 from hpctrain.noise.estimate import GroupSums
-from hpctrain.noise.interval import BLOCKS, ratio_of
+from hpctrain.noise.running_average import NoiseAverage
 
 DIMENSIONS = (8, 30, 300, 3000)
 TIMES_BATCH = (0.5, 5.0, 50.0)

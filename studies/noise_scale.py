@@ -34,8 +34,8 @@ import torch
 
 from benchmarks.figures import BLUE, GREY, RED, panels_of, read_record
 from benchmarks.machine import describe_machine
-from hpctrain.noise.average import NoiseAverage
 from hpctrain.noise.estimate import GroupSums
+from hpctrain.noise.running_average import NoiseAverage
 from studies.noise_coverage import simulate
 from studies.noise_problems import (
     Problem,

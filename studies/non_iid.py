@@ -28,11 +28,11 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.errors import NonFinite
-from hpctrain.runs.recording.lines import read
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.runs.metrics.jsonl import read
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import RankError, run_threads
 
 Tree = dict[str, Any]

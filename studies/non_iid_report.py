@@ -23,10 +23,10 @@ from scipy import stats
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, panels_of, read_record
 from benchmarks.machine import describe_machine
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.data.partition import shards_of
 from hpctrain.data.spec import DataSets
-from hpctrain.trainer.build_rules import reserve_probe
+from hpctrain.trainer.build_distributed import reserve_probe
 from hpctrain.transport.threads import run_threads
 from studies.non_iid import (
     ALL,

@@ -43,12 +43,12 @@ from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.diversity import effective_rank, from_sums
-from hpctrain.noise.per_sample import PerSample
+from hpctrain.noise.per_sample_gradients import PerSample
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.optimiser.base import Optimiser
 from hpctrain.regularise import Spectral, Wasserstein
 from hpctrain.regularise.regularisers import Regularisers
-from hpctrain.trainer.random_state import RandomState
+from hpctrain.trainer.rng_state import RandomState
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:

@@ -43,14 +43,14 @@ from torch import nn
 from benchmarks.figures import BLUE, GREY, RED, panels_of, read_record
 from benchmarks.machine import describe_machine
 from hpctrain.data import Idx
-from hpctrain.data.arrays import ArraySamples
+from hpctrain.data.array_dataset import ArraySamples
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.noise import glm
 from hpctrain.noise.diversity import replicated_b_s
-from hpctrain.noise.whole_set import measure_diversity
+from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 

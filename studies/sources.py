@@ -30,10 +30,10 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.figures import panels_of, read_record
 from benchmarks.machine import describe_machine
-from hpctrain.config.read import Loaded, from_mapping
-from hpctrain.runs.recording.lines import read
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import Loaded, from_mapping
+from hpctrain.runs.metrics.jsonl import read
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:

@@ -73,7 +73,7 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(autouse=True)
 def equal_draws(request: pytest.FixtureRequest) -> None:
     """Unit tests draw the same random numbers in every run."""
-    if request.path.parent.name == "unit":
+    if request.path.is_relative_to(ROOT / "tests" / "unit"):
         import torch
 
         torch.manual_seed(0)

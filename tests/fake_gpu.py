@@ -25,9 +25,9 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils import dlpack
 
-from hpctrain.models.spread import is_spread
-from hpctrain.trainer.own_loop.attached_model import AttachedModel
-from hpctrain.trainer.own_loop.passes import Passes
+from hpctrain.custom_loop.grad_sync.backward_hooks import Passes
+from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
+from hpctrain.models.dtensor import is_spread
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)
 

@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from hpctrain.transport import nccl, threads
+from hpctrain.transport import nccl_reducer, threads
 from hpctrain.transport.communicator import Communicator, Handle
 
 
@@ -148,8 +148,8 @@ class FakeDistributed:
 def with_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
     """Dense sums of ranks that are threads go by `NcclReducer`."""
     distributed = FakeDistributed()
-    monkeypatch.setattr(nccl, "dist", distributed)
-    monkeypatch.setattr(nccl, "_reduce_scatter", distributed.reduce_scatter)
-    monkeypatch.setattr(nccl, "_all_gather", distributed.all_gather)
-    monkeypatch.setattr(nccl, "_rendezvous", lambda comm, timeout_s: comm)
-    monkeypatch.setattr(threads, "ThreadReducer", nccl.NcclReducer)
+    monkeypatch.setattr(nccl_reducer, "dist", distributed)
+    monkeypatch.setattr(nccl_reducer, "_reduce_scatter", distributed.reduce_scatter)
+    monkeypatch.setattr(nccl_reducer, "_all_gather", distributed.all_gather)
+    monkeypatch.setattr(nccl_reducer, "_rendezvous", lambda comm, timeout_s: comm)
+    monkeypatch.setattr(threads, "ThreadReducer", nccl_reducer.NcclReducer)

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from hpctrain.trainer.own_loop.sharded_model import LocalParts
+from hpctrain.custom_loop.grad_sync.fsdp import LocalParts
 from tests.fake_gpu import FakeGpu, OnGpu, hooked, move
 
 

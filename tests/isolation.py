@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.trainer.own_loop import variables
+from hpctrain.custom_loop import env_vars
 
 SCHEDULER_COMMANDS = frozenset(
     {"sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"}
@@ -90,7 +90,7 @@ def isolated(*, keep_directory: bool = False) -> Iterator[None]:
         # Shared by the tests of a process: Matplotlib would list all fonts again for each.
         patch.setenv("XDG_CACHE_HOME", os.path.join(_scratch().name, "cache"))
         # A script's run folder is relative to where hpctrain was imported, which is the checkout.
-        patch.setattr(variables, "_AT_IMPORT", os.curdir)
+        patch.setattr(env_vars, "_AT_IMPORT", os.curdir)
         if not keep_directory:
             patch.chdir(folder / "work")
             patch.setenv("PWD", str(folder / "work"))

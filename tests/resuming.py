@@ -10,8 +10,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
+from hpctrain.custom_loop.handle import script_on
 from hpctrain.errors import EXIT_STOPPED
-from hpctrain.trainer.own_loop.door import script_on
 
 
 def mlp():

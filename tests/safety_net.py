@@ -16,6 +16,7 @@ import contextlib
 import hashlib
 import json
 import os
+import random
 import re
 import sys
 import tempfile
@@ -23,6 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -30,11 +32,11 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantise, Topk
-from hpctrain.start import run_on
 from hpctrain.sync import Average, Leader, Nesterov
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadCommunicator, run_threads
@@ -138,16 +140,19 @@ def recorded_collectives(calls: list[str], device: str) -> Iterator[None]:
     """Append every array collective of rank 0 to `calls`, with a simulated GPU for "cuda"."""
     with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
         patch.setattr(os, "fsync", lambda _: None)
-        for name in ("allreduce", "iallreduce", "iallgather", "ialltoall", "reduce_scatter"):
 
-            def record(
-                comm, array, *more, _name=name, _call=getattr(ThreadCommunicator, name), **k
-            ):
+        def wrap(name):
+            collective = getattr(ThreadCommunicator, name)
+
+            def record(comm, array, *args, **kwargs):
                 if comm.rank == 0:
-                    calls.append(f"{_name} {array.size} {array.dtype} {comm.size}")
-                return _call(comm, array, *more, **k)
+                    calls.append(f"{name} {array.size} {array.dtype} {comm.size}")
+                return collective(comm, array, *args, **kwargs)
 
             patch.setattr(ThreadCommunicator, name, record)
+
+        for name in ("allreduce", "iallreduce", "iallgather", "ialltoall", "reduce_scatter"):
+            wrap(name)
         if device == "cuda":
             patch.setattr(threads, "ThreadReducer", MpiReducer)
             stack.enter_context(one_gpu(patch))
@@ -166,7 +171,8 @@ def train_custom_loop(case: str, ranks: int, device: str, folder: Path, steps: i
     """Train a custom loop for `steps // 6` epochs, resuming from the folder's checkpoint."""
 
     def script(comm):
-        torch.manual_seed(0)
+        for seed in (torch.manual_seed, random.seed, np.random.seed):
+            seed(0)
         model = nn.Sequential(nn.Linear(8, 24), nn.Dropout(0.1), nn.Linear(24, 8))
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
         method = CUSTOM_LOOPS[case]
@@ -180,6 +186,8 @@ def train_custom_loop(case: str, ranks: int, device: str, folder: Path, steps: i
                 optimizer.zero_grad()
                 loss = (model(inputs) - inputs.flip(1)).square().mean()
                 loss.backward()
+                if isinstance(method, Leader):
+                    handle.observe(loss)
                 optimizer.step()
                 handle.record(loss=loss)
         handle.join()

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.read import from_mapping
-from hpctrain.start import RunOutcome, run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import RunOutcome, run_on
 from hpctrain.transport.threads import run_threads
 
 

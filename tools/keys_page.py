@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.read import file_schema
-from hpctrain.runs.recording.metrics import FIELDS
+from hpctrain.config.loader import file_schema
+from hpctrain.runs.metrics.metrics_file import FIELDS
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "keys.md"
 START = """# All keys

@@ -27,8 +27,8 @@ TOOLS = Path(__file__).resolve().parent
 ROOT = TOOLS.parent
 sys.path.insert(0, str(ROOT))  # nothing is installed yet
 
-from hpctrain.launch.install import mpi_site  # noqa: E402
-from hpctrain.launch.install.commands import (  # noqa: E402
+from hpctrain.launch.install import mpi_detection  # noqa: E402
+from hpctrain.launch.install.command_runner import (  # noqa: E402
     Clock,
     Commands,
     SetupError,
@@ -54,7 +54,7 @@ CHECKOUT = "checkout"
 FOR_TRAINING = ("environment", "torch", "hpctrain")
 BUILD_HOROVOD = """
 import sys
-from hpctrain.launch.install.commands import SetupError, end_on_sigterm
+from hpctrain.launch.install.command_runner import SetupError, end_on_sigterm
 from hpctrain.launch.install.horovod_build import install_horovod
 end_on_sigterm()
 try:
@@ -112,7 +112,7 @@ def base_python() -> Path:
     return Path(getattr(sys, "_base_executable", None) or sys.executable)
 
 
-def plan(site: mpi_site.SiteMpi | None) -> dict[str, str]:
+def plan(site: mpi_detection.SiteMpi | None) -> dict[str, str]:
     """Each stage's key, in order."""
     mpi = site.identity() if site else (LOCK / "openmpi.txt").read_text()
     python = [str(VENV), str(base_python().resolve()), sys.version]
@@ -187,15 +187,15 @@ def make_environment(commands: Commands) -> None:
     commands.run("making .venv", [base_python(), "-m", "venv", VENV.resolve()])  # no link for venv
 
 
-def match_mpi4py(site: mpi_site.SiteMpi | None, commands: Commands) -> None:
+def match_mpi4py(site: mpi_detection.SiteMpi | None, commands: Commands) -> None:
     """See to it that mpi4py loads the MPI that mpicxx builds for; compile it if need be.
 
     Raises:
         SetupError: it does not, even when compiled here.
     """
     mpicxx = site.mpicxx if site else BIN / "mpicxx"
-    wanted = mpi_site.version_of_compiler(mpicxx, commands.env)
-    if mpi_site.version_of_mpi4py(BIN / "python", commands.env) == wanted:
+    wanted = mpi_detection.version_of_compiler(mpicxx, commands.env)
+    if mpi_detection.version_of_mpi4py(BIN / "python", commands.env) == wanted:
         return
     say(f"setup: compiling mpi4py for {wanted}; takes a few minutes")
     pinned = next(
@@ -209,7 +209,7 @@ def match_mpi4py(site: mpi_site.SiteMpi | None, commands: Commands) -> None:
         [*pip, "--force-reinstall", "--no-deps", "--no-binary", "mpi4py", pinned],
         extra={"MPI4PY_BUILD_MPICC": str(mpicxx.with_name("mpicc"))},
     )
-    found = mpi_site.version_of_mpi4py(BIN / "python", commands.env)
+    found = mpi_detection.version_of_mpi4py(BIN / "python", commands.env)
     if found != wanted:
         raise SetupError(
             f"{mpicxx} builds for {wanted}, but mpi4py loads {found or 'no MPI library'}.\n"
@@ -233,14 +233,17 @@ def add_horovod(stamps: Stamps, commands: Commands) -> None:
 
 
 def run_stages(
-    site: mpi_site.SiteMpi | None, keys: dict[str, str], wanted: Sequence[str], locks: list[int]
+    site: mpi_detection.SiteMpi | None,
+    keys: dict[str, str],
+    wanted: Sequence[str],
+    locks: list[int],
 ) -> None:
     """Do what is not done yet of the wanted stages."""
     clock = Clock()
     env = clean_environment(BIN)
     check_compiler(env)
     if site:
-        mpi_site.version_of_compiler(site.mpicxx, env)
+        mpi_detection.version_of_compiler(site.mpicxx, env)
     for old in ROOT.glob(".venv.old-*"):
         shutil.rmtree(old, ignore_errors=True)
     log = ROOT / ".venv.log"
@@ -267,7 +270,10 @@ def run_stages(
     if missing("torch"):
         say("setup: torch")
         with stamps.changing():
-            commands.run("installing torch", [*pip, "-r", LOCK / "torch.txt", *pinned])
+            # hpctrain is built with this setuptools, which not every torch requires.
+            commands.run(
+                "installing torch", [*pip, "setuptools", "-r", LOCK / "torch.txt", *pinned]
+            )
         stamps.put("torch", keys["torch"])
 
     if missing("hpctrain"):
@@ -297,7 +303,7 @@ def main(arguments: Sequence[str]) -> int:
     """Bring .venv up to date; quick when it is. The exit code."""
     if len(arguments) > 1 or not {*arguments} <= {"train", "--ready"}:
         raise SetupError(f"{' '.join(arguments)}: unknown; usage: tools/setup [train | --ready]")
-    site, note = mpi_site.find(VENV, os.environ.get("PATH", os.defpath))
+    site, note = mpi_detection.find(VENV, os.environ.get("PATH", os.defpath))
     keys = plan(site)
     wanted = FOR_TRAINING if "train" in arguments else tuple(keys)
 

@@ -43,7 +43,7 @@ from benchmarks.gpu.bench import Bench
 from benchmarks.gpu.right import loops, right
 from benchmarks.gpu.speed import gpt, limits, resnet, select, step
 from benchmarks.machine import describe_machine
-from hpctrain.doctor.seen import INVITATION, row
+from hpctrain.doctor.tested_platforms import INVITATION, row
 
 
 def together(bench: Bench) -> None:

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.gpu.bench import Bench, Tree
-from hpctrain.config.read import from_mapping
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport import mpi
 
 BASE: Tree = {

@@ -25,10 +25,10 @@ from torch import Tensor
 
 from benchmarks.gpu.bench import Bench, Tree
 from benchmarks.gpu.models import VOCABULARY, write_images
-from hpctrain.compress.select_device import pick_on_device
-from hpctrain.config.read import from_mapping
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.compress.topk_select_gpu import pick_on_device
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport import mpi
 
 COPY, PRODUCT = "copy, read and written, GB/s", "bfloat16 matrix product, TFLOP/s"

@@ -17,7 +17,7 @@ from torch.distributed.fsdp import fully_shard
 
 import hpctrain
 from hpctrain.doctor.gpu_speed import measure_on
-from hpctrain.trainer.device import choose_device
+from hpctrain.trainer.device_setup import choose_device
 from hpctrain.transport import mpi
 
 WIDTH, STEPS = 256, 10

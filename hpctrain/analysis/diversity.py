@@ -12,18 +12,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.read import Loaded
+from hpctrain.config.loader import Loaded
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.noise.diversity import Diversity, Moments
-from hpctrain.noise.per_sample import refuse_batch_norm
-from hpctrain.noise.whole_set import choose_samples, measure_diversity, measure_effective_rank
+from hpctrain.noise.full_dataset_diversity import (
+    choose_samples,
+    measure_diversity,
+    measure_effective_rank,
+)
+from hpctrain.noise.per_sample_gradients import refuse_batch_norm
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.claim.opening import agree_on
-from hpctrain.trainer.build import World, build_model, load_data
-from hpctrain.trainer.device import choose_device, choose_threads
-from hpctrain.trainer.random_state import RandomState
+from hpctrain.runs.lock.open_run import agree_on
+from hpctrain.trainer.builder import World, build_model, load_data
+from hpctrain.trainer.device_setup import choose_device, choose_threads
+from hpctrain.trainer.rng_state import RandomState
 from hpctrain.transport.communicator import Communicator
 
 

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import torch
 
-from hpctrain.config.complete import as_begun
-from hpctrain.config.read import Loaded
+from hpctrain.config.loader import Loaded
+from hpctrain.config.resume_check import as_begun
 from hpctrain.errors import ConfigError
 from hpctrain.loop import measure
 from hpctrain.runs.checkpoint import restore
-from hpctrain.runs.claim.opening import agree_on, run_of
-from hpctrain.trainer.build import Options, World, open_session
-from hpctrain.trainer.own_metrics import OwnMetrics
+from hpctrain.runs.lock.open_run import agree_on, run_of
+from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.custom_metrics import OwnMetrics
 
 
 @dataclass(frozen=True)

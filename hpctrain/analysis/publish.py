@@ -18,15 +18,15 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import Any, Literal
 
-from hpctrain.config.read import load
+from hpctrain.config.loader import load
 from hpctrain.errors import BackendError, ConfigError, DataError, HpctrainError, UsageError
-from hpctrain.runs.checkpoint.durable import write_durably
-from hpctrain.runs.folder import cannot_write
-from hpctrain.runs.formats import FORMATS, require_known
-from hpctrain.runs.recording.backwards import newest_first
-from hpctrain.runs.recording.lines import Line, parse, read
-from hpctrain.runs.recording.metrics import checked
-from hpctrain.runs.small_files import read_small
+from hpctrain.runs.bounded_read import read_small
+from hpctrain.runs.checkpoint.atomic_io import write_durably
+from hpctrain.runs.file_formats import FORMATS, require_known
+from hpctrain.runs.metrics.jsonl import Line, parse, read
+from hpctrain.runs.metrics.metrics_file import checked
+from hpctrain.runs.metrics.reverse_reader import newest_first
+from hpctrain.runs.run_folder import cannot_write
 from hpctrain.runs.status import read_status
 
 Kind = Literal["mlflow", "wandb"]

@@ -5,8 +5,7 @@ A policy's config is a frozen table; `build()` gives the running policy, which h
 
 from __future__ import annotations
 
-from hpctrain.batch.policy import BatchPolicy, Decision, Seen, StepTimes
-from hpctrain.batch.table import (
+from hpctrain.batch.config import (
     AdaBatch,
     AdaptiveTable,
     BatchConfig,
@@ -19,6 +18,7 @@ from hpctrain.batch.table import (
     NormTest,
     Replay,
 )
+from hpctrain.batch.policy import BatchPolicy, Decision, Seen, StepTimes
 
 __all__ = [
     "AdaBatch",

@@ -16,10 +16,13 @@ so does this decay; the schedule of [lr] goes on.
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 from hpctrain.batch.policy import Decision, Seen
-from hpctrain.batch.table import AdaBatch
 from hpctrain.state import State
+
+if TYPE_CHECKING:
+    from hpctrain.batch.config import AdaBatch
 
 
 class AdaBatchPolicy:

@@ -19,10 +19,13 @@ bounds hold for any number of ranks, and nothing else is rebuilt when the batch 
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 from hpctrain.batch.policy import Decision, Facts, Seen
-from hpctrain.batch.table import DiveBatch
 from hpctrain.state import State
+
+if TYPE_CHECKING:
+    from hpctrain.batch.config import DiveBatch
 
 
 class DiveBatchPolicy:

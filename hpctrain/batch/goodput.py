@@ -19,7 +19,7 @@ At every look, with B the present batch and B_S = 1 + noise_scale_factor * (b_s 
 So the estimate says where to, and its interval whether. An estimate that is not resolved says
 "B_S is at least low": the batch may grow to what that justifies, and never shrinks by it.
 
-Times of one batch size make B_half too small (hpctrain/batch/times.py). Once on so many ranks,
+Times of one batch size make B_half too small (hpctrain/batch/step_time_model.py). Once on so many ranks,
 where the batch would stay and no other size was timed, the next steps take twice as many samples, a
 trial. The first look that knows their times decides as if the batch had not changed.
 
@@ -27,7 +27,7 @@ A look is due `check_every` steps after the last one, and `cool_down_steps` afte
 noise is resolved for the first time and the times are known, the next question is a look.
 
 Source: Qiao et al. 2021, "Pollux", OSDI: the objective, and a threshold of 5 %. Differences: the
-step time is a straight line, so that the best batch has a closed form (hpctrain/batch/planner.py);
+step time is a straight line, so that the best batch has a closed form (hpctrain/batch/scaling_efficiency.py);
 decisions fall during an epoch and go both ways; the interval of the estimate and a floor on
 efficiency (Yin et al. 2018, arXiv 1706.05699: B <= delta B_S + 1) bound them; batches are powers of
 two of the start. `noise_scale_factor` corrects a noise scale that is not the critical batch
@@ -36,9 +36,12 @@ two of the start. `noise_scale_factor` corrects a noise scale that is not the cr
 
 from __future__ import annotations
 
-from hpctrain.batch.guard import Guard
-from hpctrain.batch.periodic import PeriodicPolicy
-from hpctrain.batch.planner import (
+from typing import TYPE_CHECKING
+
+from hpctrain.batch.growth_guard import Guard
+from hpctrain.batch.periodic_policy import PeriodicPolicy
+from hpctrain.batch.policy import Decision, Facts, Seen, StepTimes
+from hpctrain.batch.scaling_efficiency import (
     best_batch,
     cap_of,
     floor_batch,
@@ -49,11 +52,12 @@ from hpctrain.batch.planner import (
     times_facts,
     weigh,
 )
-from hpctrain.batch.policy import Decision, Facts, Seen, StepTimes
-from hpctrain.batch.table import Goodput
-from hpctrain.batch.times import LEAST
+from hpctrain.batch.step_time_model import LEAST
 from hpctrain.noise.estimate import NoiseEstimate
 from hpctrain.state import State
+
+if TYPE_CHECKING:
+    from hpctrain.batch.config import Goodput
 
 _TOLD = LEAST + 2
 """Times that ranks tell each other of their steps until those of a trial are known. With [[sync]]

@@ -21,12 +21,15 @@ s2 divides by groups - 1, which is unbiased; "average" takes no per-sample gradi
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
-from hpctrain.batch.periodic import PeriodicPolicy
-from hpctrain.batch.planner import noise_facts
+from hpctrain.batch.periodic_policy import PeriodicPolicy
 from hpctrain.batch.policy import Decision, Facts, Seen
-from hpctrain.batch.table import NormTest
+from hpctrain.batch.scaling_efficiency import noise_facts
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
+
+if TYPE_CHECKING:
+    from hpctrain.batch.config import NormTest
 
 
 class NormTestPolicy(PeriodicPolicy):

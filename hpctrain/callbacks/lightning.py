@@ -14,14 +14,14 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain.callbacks.followed import Followed
+from hpctrain.callbacks.base import Followed
 from hpctrain.callbacks.lightning_checkpoint import lightning
 from hpctrain.callbacks.lightning_state import NAME, TrainerState
+from hpctrain.custom_loop.handle import ranks_for
+from hpctrain.custom_loop.resume import ddp_state
+from hpctrain.custom_loop.resume.run_lock import Claim
 from hpctrain.errors import BackendError, ConfigError, UsageError
 from hpctrain.runs.checkpoint import restore
-from hpctrain.trainer.own_loop import ddp_state
-from hpctrain.trainer.own_loop.claim import Claim
-from hpctrain.trainer.own_loop.door import ranks_for
 from hpctrain.transport.communicator import Communicator
 
 Callback: Any = lightning.Callback

@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.nn.utils import prune
 
-from hpctrain.callbacks.followed import library
+from hpctrain import torch_compat
+from hpctrain.callbacks.base import library
 from hpctrain.state import plain_name
 
 lightning: Any = library("lightning", "lightning.pytorch", "pytorch_lightning")
@@ -145,9 +146,9 @@ def _memory(tensor: Tensor) -> object:
 def pruned(module: nn.Module) -> list[tuple[str, str]]:
     """Return the submodule and the name of each tensor that has a pruning mask. Local."""
     return [
-        (path, hook._tensor_name)
+        (path, torch_compat.pruned_tensor_name(hook))
         for path, part in module.named_modules()
-        for hook in part._forward_pre_hooks.values()
+        for hook in torch_compat.forward_pre_hooks(part).values()
         if isinstance(hook, prune.BasePruningMethod)
     ]
 

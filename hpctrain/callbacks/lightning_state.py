@@ -16,10 +16,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hpctrain.callbacks import lightning_checkpoint as checkpoint
-from hpctrain.callbacks.attributes import ChangedAttributes
-from hpctrain.callbacks.followed import saved_object
+from hpctrain.callbacks.base import saved_object
 from hpctrain.callbacks.lightning_checkpoint import lightning
-from hpctrain.models.packing import pack
+from hpctrain.callbacks.untracked_attributes import ChangedAttributes
+from hpctrain.models.state_serialization import pack
 from hpctrain.state import State
 
 NAME = "lightning"

@@ -17,14 +17,14 @@ from typing import Any
 
 import torch
 
-from hpctrain.callbacks.attributes import ChangedAttributes
-from hpctrain.callbacks.followed import Followed, library
+from hpctrain.callbacks.base import Followed, library
+from hpctrain.callbacks.untracked_attributes import ChangedAttributes
+from hpctrain.custom_loop.handle import ranks_for
+from hpctrain.custom_loop.loader.base import TrackedLoader
+from hpctrain.custom_loop.resume.run_lock import Claim
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.models.packing import unpack
+from hpctrain.models.state_serialization import unpack
 from hpctrain.runs.checkpoint import restore
-from hpctrain.trainer.own_loop.claim import Claim
-from hpctrain.trainer.own_loop.door import ranks_for
-from hpctrain.trainer.own_loop.tracked_loader import TrackedLoader
 from hpctrain.transport.communicator import Communicator
 
 _transformers: Any = library("transformers", "transformers")

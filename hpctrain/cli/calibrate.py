@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from hpctrain.cli.output import let_errors_speak, load_run, say
-from hpctrain.launch.options import MAX_COUNT
+from hpctrain.launch.submit_options import MAX_COUNT
 
 
 def calibrate(
@@ -51,12 +51,12 @@ def calibrate(
     largest whose loss keeps up is the critical batch. Writes calibration.json into the run folder
     and changes nothing else there.
     """
-    from hpctrain.analysis.calibrate import calibrate as find_critical_batch
-    from hpctrain.analysis.calibration import CalibrationRequest, Tolerance
+    from hpctrain.analysis.critical_batch_result import CalibrationRequest, Tolerance
+    from hpctrain.analysis.critical_batch_search import calibrate as find_critical_batch
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
-    from hpctrain.runs.claim.opening import run_of
-    from hpctrain.start import on_all_ranks
-    from hpctrain.trainer.build import World
+    from hpctrain.runs.lock.open_run import run_of
+    from hpctrain.trainer.builder import World
+    from hpctrain.trainer.entrypoint import on_all_ranks
 
     run = run_of(checkpoint)
     if run is None:

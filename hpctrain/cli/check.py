@@ -10,7 +10,7 @@ import typer
 from hpctrain.cli.arguments import Config, Set
 from hpctrain.cli.output import say
 from hpctrain.errors import DataError
-from hpctrain.launch.options import MAX_COUNT
+from hpctrain.launch.submit_options import MAX_COUNT
 
 
 def check(
@@ -29,14 +29,14 @@ def check(
 
     It also warns if the data files are missing on this machine, and reads a table of up to 32 MiB.
     """
-    from hpctrain.config.read import load
+    from hpctrain.config.loader import load
 
     loaded = load(config, set_ or [])
     missing = loaded.run.data.missing()
     if missing and ranks:
         raise DataError(missing)
     if not missing and loaded.run.data.kind in ("table", "libsvm"):
-        from hpctrain.data.preview import preview
+        from hpctrain.data.text_file_checks import preview
 
         preview(loaded.run.data)
     say(
@@ -48,6 +48,6 @@ def check(
     if missing:
         say(f"hpctrain: warning: {missing}", file=sys.stderr)
     if ranks:
-        from hpctrain.analysis.memory_need import memory_need
+        from hpctrain.analysis.memory_estimate import memory_need
 
         say("\n".join(memory_need(loaded, ranks)))

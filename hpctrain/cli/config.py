@@ -32,12 +32,12 @@ def config(
                 "--example takes neither CONFIG.toml, --set nor --origin. Save the example first: "
                 "hpctrain config --example NAME > my.toml"
             )
-        from hpctrain.config.example import example_text
+        from hpctrain.config.example_configs import example_text
 
         say(example_text(example) if example else _example_list(), end="")
         return
-    from hpctrain.config.read import load
-    from hpctrain.config.toml_text import to_toml
+    from hpctrain.config.loader import load
+    from hpctrain.config.toml_write import to_toml
 
     loaded = load(config, set_ or [])
     if not origin:
@@ -55,9 +55,9 @@ def _example_list() -> str:
     """Return one line for each example: its name, its data set and what it shows."""
     from textwrap import shorten
 
-    from hpctrain.config.example import examples, summary
-    from hpctrain.config.read import load
-    from hpctrain.data.locate import data_set_of
+    from hpctrain.config.example_configs import examples, summary
+    from hpctrain.config.loader import load
+    from hpctrain.data.required_files import data_set_of
 
     rows = [("example", "data set", "")]
     for name, path in examples().items():
@@ -73,6 +73,6 @@ def schema() -> None:
     """Print the JSON schema of a configuration file, for editor completion."""
     import json
 
-    from hpctrain.config.read import file_schema
+    from hpctrain.config.loader import file_schema
 
     say(json.dumps(file_schema(), indent=2))

@@ -11,7 +11,7 @@ import typer
 from hpctrain.cli.output import say
 
 if TYPE_CHECKING:
-    from hpctrain.launch.site import Site
+    from hpctrain.launch.site_profile import Site
 
 app = typer.Typer(no_args_is_help=True, help="Build, inspect and run container images.")
 
@@ -73,8 +73,8 @@ def build(
 
     from hpctrain.errors import UsageError
     from hpctrain.launch.container import build_words, cache_settings, find_program
-    from hpctrain.launch.recipe import ARGUMENTS_CUDA, DEFINITIONS, find_image_source
-    from hpctrain.launch.requirements import requirement_arguments
+    from hpctrain.launch.container_definitions import ARGUMENTS_CUDA, DEFINITIONS, find_image_source
+    from hpctrain.launch.pip_requirements import requirement_arguments
 
     if out.exists():
         raise UsageError(f"{out} exists: remove it, or give another name.")
@@ -136,10 +136,10 @@ def run(
         find_program,
         gpu_flag,
     )
-    from hpctrain.launch.hybrid import family_of, folders_of, launcher_here
-    from hpctrain.launch.image import LABEL_MPI, check_family, labels
-    from hpctrain.launch.job import parse_words
-    from hpctrain.launch.mpirun_files import settings as mpirun_settings
+    from hpctrain.launch.container_image import LABEL_MPI, check_family, labels
+    from hpctrain.launch.hybrid_container_mpi import family_of, folders_of, launcher_here
+    from hpctrain.launch.job_spec import parse_words
+    from hpctrain.launch.mpirun_session_dir import settings as mpirun_settings
 
     profile = _profile(site) if site else None
     if ranks and launcher:
@@ -202,7 +202,7 @@ def inspect(
     import shlex
 
     from hpctrain.launch.container import find_program
-    from hpctrain.launch.image import describe, inspect_words, labels
+    from hpctrain.launch.container_image import describe, inspect_words, labels
 
     used = find_program(program)
     _say(shlex.join(inspect_words(image, used)))
@@ -211,7 +211,7 @@ def inspect(
 
 
 def _profile(name: str) -> Site:
-    from hpctrain.launch.site import load_site
+    from hpctrain.launch.site_profile import load_site
 
     return load_site(name)
 

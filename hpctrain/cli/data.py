@@ -45,9 +45,9 @@ def data(
     Run it on a login node. Every file is verified by its checksum, and one that is already there
     is not downloaded again. The variables http_proxy, https_proxy and no_proxy apply.
     """
+    from hpctrain.data.dataset_registry import NOVELS, NOVELS_FILES, NOVELS_RECIPE, PUBLISHED
     from hpctrain.data.download import download, url_of, verified_copy
-    from hpctrain.data.files import Root, with_endings
-    from hpctrain.data.published import NOVELS, NOVELS_FILES, NOVELS_RECIPE, PUBLISHED
+    from hpctrain.data.file_io import Root, with_endings
 
     if name is None:
         width = max(map(len, PUBLISHED))
@@ -81,16 +81,16 @@ def data(
 
 def _data_set_named(name: str) -> str | None:
     """Return the data set of this name or of this example; None if the example needs none."""
-    from hpctrain.data.published import NOVELS, PUBLISHED
+    from hpctrain.data.dataset_registry import NOVELS, PUBLISHED
 
     data_sets = [*PUBLISHED, NOVELS]
     if name in data_sets:
         return name
     from difflib import get_close_matches
 
-    from hpctrain.config.example import example_name, examples
-    from hpctrain.config.read import load
-    from hpctrain.data.locate import data_set_of
+    from hpctrain.config.example_configs import example_name, examples
+    from hpctrain.config.loader import load
+    from hpctrain.data.required_files import data_set_of
 
     if path := examples().get(example_name(name)):
         return data_set_of(load(path).run.data)

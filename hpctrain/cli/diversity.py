@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.output import let_errors_speak, load_run, make_console
-from hpctrain.launch.options import MAX_COUNT
+from hpctrain.launch.submit_options import MAX_COUNT
 
 
 def diversity(
@@ -54,13 +54,13 @@ def diversity(
     the work. Nothing is trained.
     """
     from hpctrain.analysis.diversity import measure_run
-    from hpctrain.analysis.diversity_table import show
-    from hpctrain.config.read import load
+    from hpctrain.analysis.diversity_report import show
+    from hpctrain.config.loader import load
     from hpctrain.errors import EXIT_COMPLETE, UsageError, WriteError
-    from hpctrain.runs.checkpoint.durable import reason, write_durably
-    from hpctrain.runs.claim.opening import run_of
-    from hpctrain.start import on_all_ranks
-    from hpctrain.trainer.build import World
+    from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
+    from hpctrain.runs.lock.open_run import run_of
+    from hpctrain.trainer.builder import World
+    from hpctrain.trainer.entrypoint import on_all_ranks
 
     if json_ is not None and not json_.parent.is_dir():
         raise UsageError(f"--json {json_}: there is no folder {json_.parent}; make it first")

@@ -29,7 +29,7 @@ def doctor(
     One line per finding and its remedy. Exit code 0, or 69 if a run would fail.
     """
     from hpctrain.doctor.report import Report
-    from hpctrain.doctor.run import run
+    from hpctrain.doctor.run_doctor import run
     from hpctrain.units import option_seconds
 
     limit_s = option_seconds("--limit", limit)
@@ -54,8 +54,8 @@ def topology(
     json_: Json = False,
 ) -> None:
     """Draw switches, nodes, NUMA domains, ranks and groups: mpirun -n 4 hpctrain topology."""
-    from hpctrain.doctor.levels import draw, remarks
-    from hpctrain.doctor.survey import Survey, run
+    from hpctrain.doctor.topology_checks import draw, remarks
+    from hpctrain.doctor.topology_command import Survey, run
     from hpctrain.errors import EXIT_COMPLETE
 
     def show(found: Survey) -> int:

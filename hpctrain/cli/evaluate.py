@@ -36,9 +36,9 @@ def evaluate(
 
     from hpctrain.analysis.evaluation import evaluate_run
     from hpctrain.errors import EXIT_COMPLETE, UsageError
-    from hpctrain.runs.claim.opening import run_of
-    from hpctrain.runs.recording.metrics import shown
-    from hpctrain.start import on_all_ranks
+    from hpctrain.runs.lock.open_run import run_of
+    from hpctrain.runs.metrics.metrics_file import shown
+    from hpctrain.trainer.entrypoint import on_all_ranks
 
     folder = run_of(run)
     if folder is None:

@@ -11,7 +11,7 @@ def horovod() -> None:
     C++17 compiler and mpicxx on PATH, and takes a few minutes. The wheel is kept in
     ~/.cache/hpctrain/wheels. Run the command again after you change torch, MPI or the CUDA toolkit.
     """
-    from hpctrain.launch.install.commands import end_on_sigterm
+    from hpctrain.launch.install.command_runner import end_on_sigterm
     from hpctrain.launch.install.horovod_build import install_horovod
 
     end_on_sigterm()

@@ -20,7 +20,7 @@ from typing import Annotated
 import typer
 
 from hpctrain import __version__
-from hpctrain.cli import patience
+from hpctrain.cli import startup_timeout
 from hpctrain.cli.arguments import Config, Set
 from hpctrain.cli.calibrate import calibrate
 from hpctrain.cli.check import check
@@ -42,9 +42,9 @@ from hpctrain.cli.sweep import sweep
 from hpctrain.cli.verify import verify
 from hpctrain.cli.watch import watch
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError
-from hpctrain.launch.options import MAX_COUNT
-from hpctrain.runs.waiting import SAYS_AFTER_S
-from hpctrain.transport.launcher import launch_from_environment
+from hpctrain.launch.submit_options import MAX_COUNT
+from hpctrain.runs.io_timeout import SAYS_AFTER_S
+from hpctrain.transport.launcher_env import launch_from_environment
 
 _ABOUT_ALL = ("-h", "--help", "--version", "--install-completion", "--show-completion")
 """Options of no command."""
@@ -132,14 +132,14 @@ def train(
 
     A run that is continued without CONFIG.toml takes the configuration it was started with.
     """
-    from hpctrain.config.read import load
+    from hpctrain.config.loader import load
     from hpctrain.units import option_seconds
 
     if walltime is not None:  # refused before torch is loaded, which takes seconds
         option_seconds("--walltime", walltime)
     # Looking for garbage among what is imported takes each rank 0.3 s, and there is none.
     gc.disable()
-    from hpctrain.start import launch, parse_options
+    from hpctrain.trainer.entrypoint import launch, parse_options
 
     gc.freeze()
     gc.enable()
@@ -163,19 +163,19 @@ def status(
     ] = Path("runs"),
 ) -> None:
     """Say where a run stands; without RUN list all that are in runs/, the newest first."""
-    from hpctrain.launch.watch import unless_waiting
-    from hpctrain.runs import report
-    from hpctrain.runs.listing import listing
+    from hpctrain.launch.job_monitor import unless_waiting
+    from hpctrain.runs import status_text
+    from hpctrain.runs.run_listing import listing
 
-    say(listing(run) or unless_waiting(run, lambda: report.status(run)))
+    say(listing(run) or unless_waiting(run, lambda: status_text.status(run)))
 
 
 @app.command()
 def stop(run: RunArgument) -> None:
     """Ask a run to save and exit with 75, from any machine that sees its folder."""
-    from hpctrain.launch import watch
+    from hpctrain.launch import job_monitor
 
-    say(watch.stop(run))
+    say(job_monitor.stop(run))
 
 
 @app.command()
@@ -187,10 +187,10 @@ def logs(
     ] = 40,
 ) -> None:
     """Print the end of one rank's log."""
-    from hpctrain.launch.watch import unless_waiting
-    from hpctrain.runs import report
+    from hpctrain.launch.job_monitor import unless_waiting
+    from hpctrain.runs import status_text
 
-    say(unless_waiting(run, lambda: report.logs(run, rank, lines)))
+    say(unless_waiting(run, lambda: status_text.logs(run, rank, lines)))
 
 
 @app.command()
@@ -210,10 +210,10 @@ def export(
 ) -> None:
     """Write a run's model as a safetensors file that plain PyTorch loads."""
     from hpctrain.errors import UsageError, WriteError
-    from hpctrain.runs.checkpoint import durable, manifest
-    from hpctrain.runs.export import MODEL, export_model
-    from hpctrain.runs.pretrained import copy_pretrained_files, has_pretrained_files
-    from hpctrain.runs.report import last_step
+    from hpctrain.runs.checkpoint import atomic_io, manifest
+    from hpctrain.runs.hf_model_files import copy_pretrained_files, has_pretrained_files
+    from hpctrain.runs.model_export import MODEL, export_model
+    from hpctrain.runs.status_text import last_step
 
     found = manifest.named(run)
     run_folder = found.path.parent.parent
@@ -231,7 +231,7 @@ def export(
             copy_pretrained_files(run_folder, out.parent)
         export_model(found.path, out)
     except OSError as error:
-        raise WriteError(f"{out}: {durable.reason(error)}") from None
+        raise WriteError(f"{out}: {atomic_io.reason(error)}") from None
     say(f"{out}: the model after step {found.step:,}")
     if found.path != run and (reached := last_step(run_folder)) > found.step:
         say(
@@ -287,7 +287,7 @@ def run_command_line(arguments: list[str]) -> int:
     if not asks and arguments[0] in _START_MPI and not launch.local_rank:
         # One of each node, as its mounts may be; rank 0 first, which mostly speaks for all.
         wait_s = SAYS_AFTER_S if rank == 0 else 6 * SAYS_AFTER_S
-        patience.begin(lambda message: _tell(rank, message), wait_s)
+        startup_timeout.begin(lambda message: _tell(rank, message), wait_s)
     try:
         program = app if asks else _with_only(arguments[0])
         result = program(arguments, prog_name="hpctrain", standalone_mode=False, obj=own)
@@ -304,12 +304,12 @@ def run_command_line(arguments: list[str]) -> int:
             return EXIT_USAGE
         if not hasattr(error, "format_message"):
             raise
-        from hpctrain.cli.mistyped import answer
+        from hpctrain.cli.suggestions import answer
 
         _complain(rank, answer(error, arguments))
         return EXIT_USAGE
     finally:
-        patience.over()
+        startup_timeout.over()
     return result if isinstance(result, int) else EXIT_COMPLETE
 
 
@@ -366,5 +366,5 @@ def _hush() -> None:
 
 
 def _speak() -> None:
-    patience.over()
+    startup_timeout.over()
     sys.stdout, sys.stderr = _voices

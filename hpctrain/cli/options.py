@@ -1,4 +1,4 @@
-"""Options of a command from tables of `launch/options.py`, and limits that commands share."""
+"""Options of a command from tables of `launch/submit_options.py`, and limits that commands share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.launch.options import JobOptions, Row, rows
+from hpctrain.launch.submit_options import JobOptions, Row, rows
 
 MAX_LOCAL_RANKS = 1024
 """The limit for ranks that a command starts on this machine."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, TextIO
 
-from hpctrain.cli import patience
+from hpctrain.cli import startup_timeout
 from hpctrain.errors import printable
-from hpctrain.transport.launcher import launch_from_environment
+from hpctrain.transport.launcher_env import launch_from_environment
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from hpctrain.config.read import Loaded
+    from hpctrain.config.loader import Loaded
 
 
 def say(text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None = None) -> None:
@@ -50,8 +50,8 @@ def load_run(run: Path, overrides: Sequence[str]) -> Loaded:
     Raises:
         ConfigError: as `load`.
     """
-    from hpctrain.config.read import load, merged
-    from hpctrain.table import functions_from_elsewhere
+    from hpctrain.config.loader import load, merged
+    from hpctrain.config_base import functions_from_elsewhere
 
     tree, _, _ = merged(run / "config.toml", overrides)
     for function in functions_from_elsewhere(tree, run.parent):
@@ -76,6 +76,6 @@ def let_errors_speak() -> None:
 
     Ranks above 0 were hushed; what goes wrong on one of them alone must be heard.
     """
-    patience.over()
+    startup_timeout.over()
     if launch_from_environment().rank > 0 and sys.__stderr__ is not None:
         sys.stderr = sys.__stderr__

@@ -12,7 +12,7 @@ from hpctrain.cli.output import let_errors_speak, say
 from hpctrain.errors import UsageError
 
 if TYPE_CHECKING:
-    from hpctrain.analysis.plan.network import Network
+    from hpctrain.analysis.plan.cost_model import Network
     from hpctrain.transport.communicator import Communicator
 
 
@@ -55,15 +55,15 @@ def plan(
     if counts[-1] * (ranks_per_node or 1) > MAX_PLANNED_RANKS:
         raise UsageError(f"--nodes {counts[-1]}: the limit is {MAX_PLANNED_RANKS:,} ranks in all")
 
-    from hpctrain.analysis.plan.network import from_measured, parse_link, read_doctor
+    from hpctrain.analysis.plan.cost_model import from_measured, parse_link, read_doctor
 
     if link and network:
         raise UsageError("give --link or --network, not both")
     known = parse_link(link) if link else read_doctor(network) if network else None
 
+    from hpctrain.analysis.plan.format_plan import HEADINGS, conclusion, row, to_json
     from hpctrain.analysis.plan.planner import Question, forecasts
-    from hpctrain.analysis.plan.table import HEADINGS, conclusion, row, to_json
-    from hpctrain.transport.launcher import launch_from_environment
+    from hpctrain.transport.launcher_env import launch_from_environment
 
     def trials(comm: Communicator | None, found: Network, beside: int) -> None:
         def tell(line: str) -> None:
@@ -86,9 +86,9 @@ def plan(
     if launch_from_environment().family == "none":
         trials(None, known or from_measured([], 1), 1)
         return
-    from hpctrain.doctor.network import measure
-    from hpctrain.start import on_all_ranks
-    from hpctrain.trainer.build import World
+    from hpctrain.doctor.network_bandwidth import measure
+    from hpctrain.trainer.builder import World
+    from hpctrain.trainer.entrypoint import on_all_ranks
 
     def body(world: World) -> None:
         comm = world.comm

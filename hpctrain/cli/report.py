@@ -44,18 +44,18 @@ def report(
     """
     import sys
 
-    from hpctrain.analysis.report import rows
-    from hpctrain.analysis.report.history import load_histories
-    from hpctrain.analysis.report.page import page as charts
-    from hpctrain.analysis.report.table import as_text, compare
+    from hpctrain.analysis.report import export_rows
+    from hpctrain.analysis.report.html_page import page as charts
+    from hpctrain.analysis.report.run_comparison import as_text, compare
+    from hpctrain.analysis.report.run_history import load_histories
     from hpctrain.errors import UsageError, WriteError
-    from hpctrain.runs.found import recorded_runs
-    from hpctrain.runs.plain_text import one_line
+    from hpctrain.runs.discovery import recorded_runs
+    from hpctrain.runs.text_escaping import one_line
 
     kind = out.suffix.lower() if out else ".html"
     if kind not in (".html", ".htm", ".csv", ".json"):
         raise UsageError(f"--out {out}: end its name in .html (a page), .csv or .json (rows)")
-    what = rows.known_each(each)
+    what = export_rows.known_each(each)
     folders, without = recorded_runs(runs)
     if without:
         say(
@@ -64,15 +64,15 @@ def report(
         )
     histories = load_histories(folders)
     if json:
-        say(rows.as_json(rows.rows_of(histories, what)), end="")
+        say(export_rows.as_json(export_rows.rows_of(histories, what)), end="")
     else:
         say(as_text(*compare(histories, by)))
     if not out and (json or not page):
         return
     target = out or folders[0] / "report.html"
     if kind in (".csv", ".json"):
-        found = rows.rows_of(histories, what)
-        text = rows.as_csv(found) if kind == ".csv" else rows.as_json(found)
+        found = export_rows.rows_of(histories, what)
+        text = export_rows.as_csv(found) if kind == ".csv" else export_rows.as_json(found)
         told = f"rows  {target}  ({len(found):,}; pandas.read_{kind[1:]} opens it)"
     else:
         text = charts(histories, [_configuration(folder) for folder in folders], by)
@@ -85,7 +85,7 @@ def report(
 
 
 def _configuration(run: Path) -> str:
-    from hpctrain.runs.small_files import read_small
+    from hpctrain.runs.bounded_read import read_small
 
     file = run / "config.toml"
     return read_small(file).decode("utf-8", "replace") if file.is_file() else ""

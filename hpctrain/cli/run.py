@@ -44,10 +44,10 @@ def run(
     """
     import os
 
+    from hpctrain.custom_loop.env_vars import OUT, START_FOLDER, WALLTIME
     from hpctrain.errors import UsageError
-    from hpctrain.trainer.own_loop.variables import OUT, START_FOLDER, WALLTIME
-    from hpctrain.trainer.stop import hold_for_script
-    from hpctrain.transport.caches import keep_caches_private
+    from hpctrain.trainer.stop_request import hold_for_script
+    from hpctrain.transport.compile_caches import keep_caches_private
     from hpctrain.units import option_seconds
 
     words = list(program or ())
@@ -76,8 +76,8 @@ def _set_for_torch(folder: Path) -> None:
     import os
 
     from hpctrain.errors import UsageError
-    from hpctrain.launch import ddp
-    from hpctrain.transport.launcher import launch_from_environment, torch_launcher
+    from hpctrain.launch import torch_env
+    from hpctrain.transport.launcher_env import launch_from_environment, torch_launcher
 
     if torch_launcher() == "torchrun":
         raise UsageError(
@@ -86,7 +86,7 @@ def _set_for_torch(folder: Path) -> None:
         )
     let_errors_speak()
     launch = launch_from_environment()
-    found = ddp.variables(launch, folder, sys.argv[1:])
+    found = torch_env.variables(launch, folder, sys.argv[1:])
     if launch.rank == 0 and (old := [name for name in found if name in os.environ]):
         say(f"hpctrain: --ddp sets {', '.join(old)} anew", file=sys.stderr)
     os.environ.update(found)

@@ -10,7 +10,7 @@ import typer
 from hpctrain.cli.output import say
 
 if TYPE_CHECKING:
-    from hpctrain.launch.options import Request
+    from hpctrain.launch.submit_options import Request
 
 app = typer.Typer(no_args_is_help=True, help="Profiles of clusters, for hpctrain submit --site.")
 
@@ -18,7 +18,7 @@ app = typer.Typer(no_args_is_help=True, help="Profiles of clusters, for hpctrain
 @app.command(name="list")
 def list_() -> None:
     """Name, title and file of all profiles that --site finds."""
-    from hpctrain.launch.site import known_sites, load_site
+    from hpctrain.launch.site_profile import known_sites, load_site
 
     known = known_sites()
     width = max(map(len, known))
@@ -49,8 +49,8 @@ def new(
     import re
 
     from hpctrain.errors import UsageError, WriteError
-    from hpctrain.launch.new_site import draft
-    from hpctrain.launch.options import request
+    from hpctrain.launch.site_wizard import draft
+    from hpctrain.launch.submit_options import request
 
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise UsageError(f"{name!r}: letters, digits, '.', '_' and '-', at most 64")
@@ -81,7 +81,7 @@ def _try(profile: Path, wanted: Request) -> None:
         BackendError: it ended with an error, or the scheduler refused it.
     """
     from hpctrain.errors import BackendError
-    from hpctrain.launch.trial import exit_code, said_by, submit_trial
+    from hpctrain.launch.site_wizard import exit_code, said_by, submit_trial
 
     job = submit_trial(profile, wanted)
     folder = job.script.parent

@@ -11,7 +11,7 @@ import typer
 
 from hpctrain.cli.options import takes
 from hpctrain.cli.output import say
-from hpctrain.launch.options import JobOptions, Request, request
+from hpctrain.launch.submit_options import JobOptions, Request, request
 
 
 @takes(Request, JobOptions)
@@ -42,8 +42,8 @@ def submit(
     """
     from hpctrain.errors import UsageError
     from hpctrain.launch import submit as launch
-    from hpctrain.launch.request import job_for
-    from hpctrain.runs.schedulers.table import SCHEDULERS
+    from hpctrain.launch.job_request import job_for
+    from hpctrain.runs.schedulers.registry import SCHEDULERS
 
     if context.obj == []:
         raise UsageError("give the program after --: hpctrain submit ... -- python train.py")

@@ -35,16 +35,16 @@ def sweep(
     """
     import shlex
 
-    from hpctrain.analysis.report.history import load_history
-    from hpctrain.analysis.report.table import as_text, compare
-    from hpctrain.config.complete import require_same_settings
-    from hpctrain.config.read import load, merged
-    from hpctrain.config.toml_text import tree_to_toml
+    from hpctrain.analysis.report.run_comparison import as_text, compare
+    from hpctrain.analysis.report.run_history import load_history
+    from hpctrain.config.loader import load, merged
+    from hpctrain.config.resume_check import require_same_settings
+    from hpctrain.config.toml_write import tree_to_toml
     from hpctrain.errors import UsageError
     from hpctrain.launch import sweep as turns
-    from hpctrain.launch.grid import expand
-    from hpctrain.launch.job import parse_seeds, parse_words
+    from hpctrain.launch.job_spec import parse_seeds, parse_words
     from hpctrain.launch.submit import keep
+    from hpctrain.launch.sweep_grid import expand
 
     variants = expand(grid or [], parse_seeds(seeds))
     if len(variants) < 2:

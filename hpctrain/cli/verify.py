@@ -9,10 +9,10 @@ import typer
 
 from hpctrain.cli.options import MAX_LOCAL_RANKS
 from hpctrain.cli.output import make_console, say
-from hpctrain.launch.options import MAX_COUNT
+from hpctrain.launch.submit_options import MAX_COUNT
 
 if TYPE_CHECKING:
-    from hpctrain.verify.start import Report
+    from hpctrain.verify.runner import Report
 
 
 def verify(
@@ -50,9 +50,9 @@ def verify(
     69 if the script cannot be followed.
     """
     from hpctrain.errors import UsageError
-    from hpctrain.transport.launcher import launch_from_environment
+    from hpctrain.transport.launcher_env import launch_from_environment
     from hpctrain.units import option_seconds
-    from hpctrain.verify.start import verify as run
+    from hpctrain.verify.runner import verify as run
 
     if launch_from_environment().family != "none":
         raise UsageError("hpctrain verify starts the ranks itself: leave out mpirun or srun")

@@ -23,7 +23,7 @@ def watch(
     import sys
     import time
 
-    from hpctrain.launch.watch import frame
+    from hpctrain.launch.job_monitor import frame
 
     clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() and not once else ""
     before = ""

@@ -6,7 +6,7 @@ One copy of a set per node. Which samples a step takes is decided by `order.Samp
 
 from __future__ import annotations
 
-from hpctrain.data.table import (
+from hpctrain.data.config import (
     ArrayFiles,
     CifarBinary,
     CustomData,

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpctrain.data.random_streams import Purpose, sample_bits
+from hpctrain.data.stateless_rng import Purpose, sample_bits
 
 PAD = 4
 """Pixels by which a crop may shift an image."""

@@ -19,8 +19,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from hpctrain import __version__
-from hpctrain.data.files import COMPRESSED, Stream, with_endings
-from hpctrain.data.published import PublishedFile
+from hpctrain.data.dataset_registry import PublishedFile
+from hpctrain.data.file_io import COMPRESSED, Stream, with_endings
 from hpctrain.errors import DataError, UsageError, WriteError
 
 TIMEOUT_S = 30.0

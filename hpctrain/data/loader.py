@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 
 import torch
 
-from hpctrain.data.nested import Nested, Part, tensors_of
-from hpctrain.data.order import Position, SampleOrder, Step
+from hpctrain.data.device_prefetch import Sent, ToDevice
+from hpctrain.data.nested_batch import Nested, Part, tensors_of
+from hpctrain.data.sampler import Position, SampleOrder, Step
 from hpctrain.data.spec import Samples, StoredSamples
-from hpctrain.data.to_device import Sent, ToDevice
 from hpctrain.state import State, shard_bounds
 
 

@@ -11,13 +11,17 @@ minimum size, a rank's part may be empty.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 
-from hpctrain.data.random_streams import Purpose, generator
 from hpctrain.data.spec import Samples
-from hpctrain.data.table import Source
+from hpctrain.data.stateless_rng import Purpose, generator
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.state import shard_bounds
+
+if TYPE_CHECKING:
+    from hpctrain.data.config import Source
 
 
 def shards_of(source: Source, train: Samples, size: int, seed: int) -> list[np.ndarray] | None:

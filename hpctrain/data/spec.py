@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     import numpy as np
     from torch import Tensor
 
-    from hpctrain.data.nested import Part
+    from hpctrain.data.nested_batch import Part
 
 Task = Literal["classification", "language", "regression", "own"]
 """own: the model computes its loss from whatever the data are."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from hpctrain.table import Table
+from hpctrain.config_base import Table
 
 
 class Space(Table):

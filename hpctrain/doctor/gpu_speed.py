@@ -51,8 +51,8 @@ def measure(comm: Communicator) -> list[GpuSpeed]:
     """
     import torch
 
-    from hpctrain.trainer.device import choose_device
-    from hpctrain.transport.backend import choose_backend
+    from hpctrain.trainer.device_setup import choose_device
+    from hpctrain.transport.backend_selection import choose_backend
 
     try:
         device = choose_device("auto", comm)
@@ -81,7 +81,7 @@ def measure_on(
     import torch
     import torch.distributed as dist
 
-    from hpctrain.transport.nccl import begin_distributed
+    from hpctrain.transport.nccl_reducer import begin_distributed
 
     place = torch.device(str(device))
     wait: Callable[[], None] = torch.cuda.synchronize if place.type == "cuda" else lambda: None

@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.text import Text
 
 import hpctrain
-from hpctrain.doctor import seen
+from hpctrain.doctor import tested_platforms
 from hpctrain.doctor.facts import Facts
 from hpctrain.doctor.finding import LEVELS, Finding, worst
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE
@@ -58,14 +58,14 @@ class Report:
         console.print()
         console.print(Text(_summary(self.findings)))
         if started and self.exit_code == EXIT_COMPLETE:
-            console.print(Text(f"\n{seen.INVITATION}\n{self._row()}"), soft_wrap=True)
+            console.print(Text(f"\n{tested_platforms.INVITATION}\n{self._row()}"), soft_wrap=True)
 
     def _row(self) -> str:
         first = self.facts[0]
         count = sum(len(facts.gpus.devices) for facts in self._of_nodes() if facts.gpus)
         library = first.mpi.library.partition(",")[0] if first.mpi else ""
         nodes = self.topology.n_nodes
-        return seen.row(
+        return tested_platforms.row(
             first.processor or "unknown processor",
             f"{count}" if count else "",
             f"{first.launcher}, {library}",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpctrain.exchange.table import (
+from hpctrain.exchange.config import (
     Auto,
     Delayed,
     Dense,

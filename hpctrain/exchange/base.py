@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Literal
 
 from hpctrain.errors import ConfigError
-from hpctrain.optimiser.shard import ParameterShard
+from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import State
 
 

@@ -28,7 +28,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator, Handle
-from hpctrain.transport.host_memory import host_buffer
+from hpctrain.transport.pinned_memory import host_buffer
 
 
 class DelayedExchange(Exchange):

@@ -23,12 +23,11 @@ import numpy as np
 import torch
 
 from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.bucket_hooks import ReadyBuckets
 from hpctrain.exchange.buckets import Bucket, cut_large, make_buckets
-from hpctrain.exchange.ready import ReadyBuckets
-from hpctrain.exchange.setting import ExchangeContext
-from hpctrain.exchange.table import Dense
+from hpctrain.exchange.context import ExchangeContext
 from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.optimiser.shard import ParameterShard
+from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import State, shard_bounds
 from hpctrain.transport.communicator import (
     Communicator,
@@ -39,8 +38,9 @@ from hpctrain.transport.communicator import (
 from hpctrain.transport.dense_reducer import reducer_tally
 
 if TYPE_CHECKING:
-    from hpctrain.exchange.few_bits import FewBitSums, Rounding
-    from hpctrain.exchange.few_bits_gpu import GpuFewBitSums
+    from hpctrain.exchange.config import Dense
+    from hpctrain.exchange.int4_allreduce import FewBitSums, Rounding
+    from hpctrain.exchange.int4_allreduce_gpu import GpuFewBitSums
 
 
 def make_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
@@ -83,7 +83,7 @@ def _make_few_bits(
 
     Else by MPI, which also takes the parts of a divided optimiser.
     """
-    from hpctrain.exchange.few_bits import FewBitSums
+    from hpctrain.exchange.int4_allreduce import FewBitSums
 
     formats = config.wire_bits
     scatter = context.optimiser is not None and context.optimiser.sharded
@@ -94,7 +94,7 @@ def _make_few_bits(
     if not (context.on_host or scatter) and len({len(ranks) for ranks in nodes}) == 1:
         reducer = context.make_reducer(config.dense_backend, "native", names, scatter=False)
         if reducer and reducer.name == "nccl":
-            from hpctrain.exchange.few_bits_gpu import GpuFewBitSums
+            from hpctrain.exchange.int4_allreduce_gpu import GpuFewBitSums
 
             return GpuFewBitSums(formats, buckets, context, cast("GpuReducer", reducer), nodes)
         if reducer:

@@ -38,21 +38,24 @@ equal, since each computes orth and P Q^T for itself.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from hpctrain.compress.lowrank import LowRank, factor_columns
-from hpctrain.exchange.parts import (
+from hpctrain.exchange.compressed_base import (
     HEADER,
     CompressedExchange,
     Parts,
 )
-from hpctrain.exchange.table import PowerSgd
-from hpctrain.models import norms
+from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
-from hpctrain.models.layout import as_matrix
+from hpctrain.models.memory_format import as_matrix
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import PowerSgd
 
 
 class PowerSgdExchange(CompressedExchange):
@@ -85,7 +88,7 @@ class PowerSgdExchange(CompressedExchange):
         """Collective. Sum what the step sends; residuals and Q stay as they are until `apply`."""
         self._flat.adopt_gradients()
         grads_P, factors = self._flat.grads_P, self._factors
-        squares = norms.dot(factors.residual_N, factors.residual_N)
+        squares = vector_ops.dot(factors.residual_N, factors.residual_N)
         factors.begin()
         if self._whole:
             self._sum(0, grads_P)

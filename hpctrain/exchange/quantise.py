@@ -33,21 +33,24 @@ gradient is copied to the host and back. The model is float32.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 
 from hpctrain.compress.quantiser import Quantiser
-from hpctrain.exchange.parts import (
+from hpctrain.exchange.compressed_base import (
     HEADER,
     CompressedExchange,
     Parts,
 )
-from hpctrain.exchange.table import Quantise
-from hpctrain.models import norms
+from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Counter, State
 from hpctrain.transport.communicator import Communicator, Handle
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import Quantise
 
 
 class QuantiseExchange(CompressedExchange):
@@ -91,7 +94,7 @@ class QuantiseExchange(CompressedExchange):
             self._acc += self._residual
         finite = all_finite(self._acc)
         self._first[0] = float(not finite)
-        self._first[1] = norms.dot(self._residual, self._residual)
+        self._first[1] = vector_ops.dot(self._residual, self._residual)
         if finite and self._comm.size > 1:
             random = np.random.default_rng((self._comm.rank, self._steps))
             self._quantiser.write(self._acc.numpy(), self._message, random)

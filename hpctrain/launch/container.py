@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.private_folder import private_folder
+from hpctrain.transport.private_tmpdir import private_folder
 
 PROGRAMS = ("apptainer", "singularity")
 SHARENS_SINCE = (1, 3)

@@ -14,16 +14,19 @@ from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.errors import WriteError
-from hpctrain.launch import pbs, slurm
-from hpctrain.launch.image import check_family
-from hpctrain.launch.job import Job
-from hpctrain.launch.site import Site
-from hpctrain.runs.checkpoint.durable import OWNER_ONLY
+from hpctrain.launch import pbs_script, slurm_script
+from hpctrain.launch.container_image import check_family
+from hpctrain.launch.job_spec import Job
+from hpctrain.launch.site_profile import Site
+from hpctrain.runs.checkpoint.atomic_io import OWNER_ONLY
 from hpctrain.runs.node_hours import used
-from hpctrain.runs.schedulers.table import SCHEDULERS
+from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.units import node_hours_text, node_seconds, time_text
 
-_RENDER: dict[str, Callable[[Job, Site], str]] = {"slurm": slurm.render, "pbs": pbs.render}
+_RENDER: dict[str, Callable[[Job, Site], str]] = {
+    "slurm": slurm_script.render,
+    "pbs": pbs_script.render,
+}
 
 
 def render(job: Job, site: Site) -> str:

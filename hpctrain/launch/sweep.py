@@ -12,8 +12,8 @@ from pathlib import Path
 from types import FrameType
 
 from hpctrain.errors import EXIT_STOPPED, BackendError
-from hpctrain.launch import mpirun_files
-from hpctrain.launch.grid import Variant
+from hpctrain.launch import mpirun_session_dir
+from hpctrain.launch.sweep_grid import Variant
 from hpctrain.runs.status import read_status
 
 _PASSED_ON = (signal.SIGUSR1, signal.SIGTERM)
@@ -50,7 +50,7 @@ def sweep(
     Raises:
         BackendError: the launcher cannot be started.
     """
-    variables = {**os.environ, **mpirun_files.settings(launcher, os.environ)}
+    variables = {**os.environ, **mpirun_session_dir.settings(launcher, os.environ)}
     code, folders = 0, []
     for number, variant in enumerate(variants, start=1):
         folder = variant.folder(out)

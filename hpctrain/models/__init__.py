@@ -7,6 +7,6 @@ drawn in float32; a float64 run converts them afterwards, so both start from the
 
 from __future__ import annotations
 
-from hpctrain.models.table import Cnn, CustomModel, Gpt, Logistic, Mlp, ModelConfig, Resnet20
+from hpctrain.models.config import Cnn, CustomModel, Gpt, Logistic, Mlp, ModelConfig, Resnet20
 
 __all__ = ["Cnn", "CustomModel", "Gpt", "Logistic", "Mlp", "ModelConfig", "Resnet20"]

@@ -7,13 +7,16 @@ then:                     flatten -> linear(hidden) -> relu -> dropout -> linear
 from __future__ import annotations
 
 from collections import OrderedDict
+from typing import TYPE_CHECKING
 
 from torch import nn
 
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.models.layout import ChannelsLast
-from hpctrain.models.table import Cnn
+from hpctrain.models.memory_format import ChannelsLast
+
+if TYPE_CHECKING:
+    from hpctrain.models.config import Cnn
 
 
 def make_cnn(table: Cnn, spec: Spec) -> nn.Module:

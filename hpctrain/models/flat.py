@@ -19,7 +19,6 @@ too. So all ranks take the order of rank 0, and a continued run the one that it 
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
@@ -27,12 +26,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils import dlpack
 
+from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
-from hpctrain.models import norms
-from hpctrain.models.alike import require_alike
-from hpctrain.models.layout import is_channels_last, shaped
+from hpctrain.models import vector_ops
+from hpctrain.models.consistency_check import require_alike
+from hpctrain.models.memory_format import is_channels_last, shaped
 from hpctrain.state import CHANNELS_LAST, Counter, State, plain_name
-from hpctrain.transport import gpus
+from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
 
 _ALIGNED = 16
@@ -101,7 +101,7 @@ class FlatModel:
         self._params_P = like.new_zeros(before + self.n_params)[before:]
         self.grads_P = torch.zeros_like(self._params_P)
         self.on_ready: Callable[[int, int], None] | None = None
-        if self._apart and "torch._dynamo" in sys.modules:
+        if self._apart and torch_compat.compiler_is_loaded():
             torch.compiler.reset()  # what was compiled before goes by where parameters began
         self._place([p.detach() for p in self.parameters])
         self.attach_gradients()
@@ -221,7 +221,7 @@ class FlatModel:
 
     def grad_norm(self) -> float:
         """Euclidean norm of `grads_P`. Local."""
-        return float(norms.norm(self.grads_P))
+        return float(vector_ops.norm(self.grads_P))
 
     def owns_gradient(self, parameter: nn.Parameter) -> bool:
         """Whether `parameter.grad` lies in `grads_P`. Local.
@@ -275,7 +275,7 @@ class FlatModel:
             BackendError: as `gpus.require_apart`.
             ConfigError: on all ranks, where their models differ.
         """
-        gpus.require_apart(comm, self._params_P.device)
+        gpu_assignment.require_apart(comm, self._params_P.device)
         self.agree_on_layout(comm, root)
         others = [(n, p) for n, p in self.module.named_parameters() if p not in self._grad_views]
         others_and_buffers = [*others, *self.module.named_buffers()]

@@ -17,6 +17,7 @@ definition, because on a CPU the tanh approximation costs five times as much.
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 import torch
 import torch.nn.functional as F
@@ -24,7 +25,9 @@ from torch import Tensor, nn
 
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.models.table import Gpt
+
+if TYPE_CHECKING:
+    from hpctrain.models.config import Gpt
 
 _MULTIPLE = 64
 """Of rows: GPT-2's 50,257 tokens would make a slow product."""

@@ -11,12 +11,15 @@ classes have one output each and the softmax cross-entropy. Regression minimises
 from __future__ import annotations
 
 from collections import OrderedDict
+from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
 
 from hpctrain.data.spec import Spec
-from hpctrain.models.table import Logistic
+
+if TYPE_CHECKING:
+    from hpctrain.models.config import Logistic
 
 
 def make_logistic(table: Logistic, spec: Spec) -> nn.Module:

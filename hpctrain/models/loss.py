@@ -22,7 +22,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
-from hpctrain.data.nested import Nested, Part
+from hpctrain import torch_compat
+from hpctrain.data.nested_batch import Nested, Part
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
 
@@ -254,7 +255,7 @@ def counted_loss(
 
 def _by_hand(outputs: Tensor) -> bool:
     """Whether `TokenLoss` is to take them: on a CPU results stay those of earlier runs."""
-    plain = torch._C._functorch.peek_interpreter_stack() is None  # torch.func does not know it
+    plain = not torch_compat.inside_func_transform()  # torch.func does not know it
     return outputs.is_cuda and plain and not torch.compiler.is_compiling()
 
 

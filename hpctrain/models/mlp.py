@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
 
 from hpctrain.data.spec import Spec
-from hpctrain.models.table import Mlp
+
+if TYPE_CHECKING:
+    from hpctrain.models.config import Mlp
 
 _ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh, "gelu": nn.GELU}
 

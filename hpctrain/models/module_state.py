@@ -13,9 +13,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from hpctrain import torch_compat
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.models.packing import pack, unpack
-from hpctrain.models.spread import is_spread, local_part, part_of, uses_fsdp1
+from hpctrain.models.dtensor import is_spread, local_part, part_of, uses_fsdp1
+from hpctrain.models.state_serialization import pack, unpack
 from hpctrain.state import EXTRA, Placed, State, plain_name
 
 FSDP1 = "fsdp1"
@@ -168,7 +169,8 @@ def _persistent(module: nn.Module) -> set[str]:
     return {
         f"buffer.{plain_name(f'{path}.{name}'.removeprefix('.'))}"
         for path, part in module.named_modules()
-        for name in part._buffers.keys() - part._non_persistent_buffers_set
+        for name in torch_compat.buffer_dict(part).keys()
+        - torch_compat.non_persistent_buffers(part)
     }
 
 
@@ -207,7 +209,7 @@ def _stored_tensors(module: nn.Module, state: State) -> dict[str, Placed]:
 def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> None:
     """Create the buffers that are None or empty until the first forward pass fills them."""
     for path, part in module.named_modules():
-        for name, buffer in part._buffers.items():
+        for name, buffer in torch_compat.buffer_dict(part).items():
             saved = stored.get(f"buffer.{plain_name(f'{path}.{name}'.removeprefix('.'))}")
             if saved is None or is_lazy(buffer):
                 continue

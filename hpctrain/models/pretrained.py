@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
+from hpctrain.config_base import load_function
+from hpctrain.data.sources.tokenizer import OFFLINE_ADVICE
 from hpctrain.data.spec import Spec
-from hpctrain.data.tokenizer import OFFLINE_ADVICE
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.models.table import CustomModel
-from hpctrain.table import load_function
+
+if TYPE_CHECKING:
+    from hpctrain.models.config import CustomModel
 
 
 def load_pretrained(table: CustomModel) -> Any:

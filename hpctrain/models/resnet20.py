@@ -18,13 +18,17 @@ normalisation (630 against 540 images/s) and an equal one with group normalisati
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.models.layout import ChannelsLast
-from hpctrain.models.table import Resnet20
+from hpctrain.models.memory_format import ChannelsLast
+
+if TYPE_CHECKING:
+    from hpctrain.models.config import Resnet20
 
 _GROUPS = 8
 

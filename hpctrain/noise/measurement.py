@@ -4,6 +4,8 @@ What is measured is the gradient of the data: before compression, clipping, deca
 The time spent is measured too; where it is over 1 % of a step, every second, fourth, ... step is
 measured, unless `batch.measure = "on"` asks for all of them. The seconds of the halves on steps
 that are split count as computing.
+
+Holds the cost of measuring below a share of the step.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import math
 import time
 from collections import deque
 from dataclasses import asdict, dataclass
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -19,17 +22,51 @@ from torch import Tensor
 
 from hpctrain.data.loader import Batch, MicroBatches
 from hpctrain.models.flat import FlatModel
-from hpctrain.noise.average import NoiseAverage
+from hpctrain.noise.data_skew import DataSkew, data_skew, within_ranks
 from hpctrain.noise.estimate import GroupSums, NoiseEstimate
-from hpctrain.noise.form import Form
-from hpctrain.noise.sketches import Sketch, Sketches
-from hpctrain.noise.skew import DataSkew, data_skew, within_ranks
-from hpctrain.noise.squares import GradientMeter, Squares
-from hpctrain.noise.throttle import Throttle
+from hpctrain.noise.estimator_choice import Form
+from hpctrain.noise.grad_norms import GradientMeter, Squares
+from hpctrain.noise.gradient_sketches import Sketch, Sketches
+from hpctrain.noise.running_average import NoiseAverage
 from hpctrain.state import Counter, Placed, State
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.host_memory import HostCopy
-from hpctrain.transport.step_message import Sums
+from hpctrain.transport.control_message import Sums
+from hpctrain.transport.pinned_memory import HostCopy
+
+COST_LIMIT = 0.01
+"""Share of the time of steps that measuring may take."""
+SELDOM = 64
+"""Most steps from one measured step to the next."""
+
+
+@dataclass
+class Throttle:
+    """Keeps the cost of measuring below `COST_LIMIT`: measures every `every`-th step. Local."""
+
+    every: int = 1
+    share: float = 0.0
+    """Of the time of a step, over the last `_OVER` steps."""
+    _from: Sums | None = None
+
+    _OVER: ClassVar[int] = 50
+
+    def take_reduced(self, sums: Sums, ranks: int) -> None:
+        """Take in what all ranks have spent so far; equal on all of them."""
+        if self._from is None:
+            self._from = sums
+            return
+        if sums.steps_timed - self._from.steps_timed < self._OVER * ranks:
+            return
+        spent_s = sums.measure_s - self._from.measure_s
+        self.share = spent_s / max(sums.step_s - self._from.step_s, 1e-9)
+        self._from = sums
+        cost = self.share * self.every  # of measuring every step
+        if self.share > COST_LIMIT:
+            while cost > COST_LIMIT * self.every and self.every < SELDOM:
+                self.every *= 2
+        elif self.every > 1 and self.share < COST_LIMIT / 4:
+            self.every //= 2
+
 
 PIECES_EVERY = 8
 """Measured steps from one that is split to the next, on a single rank."""

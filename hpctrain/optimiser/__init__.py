@@ -13,6 +13,6 @@ same for the momentum of sgd, and the correction of v for a batch that changes, 
 
 from __future__ import annotations
 
-from hpctrain.optimiser.table import AdamW, CustomOptimiser, OptimiserConfig, Sgd
+from hpctrain.optimiser.config import AdamW, CustomOptimiser, OptimiserConfig, Sgd
 
 __all__ = ["AdamW", "CustomOptimiser", "OptimiserConfig", "Sgd"]

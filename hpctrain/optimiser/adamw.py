@@ -12,7 +12,7 @@ from torch.optim.adamw import adamw
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.shard import ParameterShard
+from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import Placed, State
 
 _Kind = tuple[float, float, float]

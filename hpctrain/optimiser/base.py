@@ -20,7 +20,7 @@ from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.optimiser.shard import ParameterShard
+from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 

@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.shard import ParameterShard
+from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.transport.communicator import Communicator
 
 

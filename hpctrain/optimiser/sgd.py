@@ -6,7 +6,7 @@ from torch.optim.sgd import sgd
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import Optimiser
-from hpctrain.optimiser.shard import ParameterShard
+from hpctrain.optimiser.param_shard import ParameterShard
 
 
 class SgdOptimiser(Optimiser):

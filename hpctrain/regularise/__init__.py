@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from hpctrain.regularise.table import (
+from hpctrain.regularise.config import (
     Noise,
     RegulariserConfig,
     RegulariserTable,

@@ -27,12 +27,16 @@ temperature T; here the noise does not follow the schedule of lr. Neelakantan et
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 import torch
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise.regularisers import Regulariser
-from hpctrain.regularise.table import Noise
+
+if TYPE_CHECKING:
+    from hpctrain.regularise.config import Noise
 
 _STREAM = 0x6E6F697365
 """Keeps these numbers apart from others that follow from the same seed and step."""

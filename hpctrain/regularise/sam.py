@@ -16,13 +16,16 @@ decentralised SGD is the average form with the replicas' own covariance in place
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise.regularisers import Regulariser
-from hpctrain.regularise.table import Sam
+
+if TYPE_CHECKING:
+    from hpctrain.regularise.config import Sam
 
 
 class Perturbation(Regulariser):

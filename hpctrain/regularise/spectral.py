@@ -27,16 +27,20 @@ at a fixed random direction.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.models.layout import as_matrix
+from hpctrain.models.memory_format import as_matrix
 from hpctrain.regularise.regularisers import Regulariser
-from hpctrain.regularise.table import Spectral
 from hpctrain.state import Placed, State
+
+if TYPE_CHECKING:
+    from hpctrain.regularise.config import Spectral
 
 
 class SpectralPenalty(Regulariser):

@@ -21,6 +21,8 @@ run starts from the parameters of another, these are the initial values.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -28,8 +30,10 @@ from torch import Tensor
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise.regularisers import Regulariser
-from hpctrain.regularise.table import Wasserstein
 from hpctrain.state import Placed, State
+
+if TYPE_CHECKING:
+    from hpctrain.regularise.config import Wasserstein
 
 
 class WassersteinPenalty(Regulariser):

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import hpctrain
-from hpctrain.runs.small_files import read_small
+from hpctrain.runs.bounded_read import read_small
 from hpctrain.runs.status import job_id
 from hpctrain.transport.topology import Topology
 

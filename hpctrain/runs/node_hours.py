@@ -20,9 +20,9 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 
 from hpctrain.errors import require_format
-from hpctrain.runs.checkpoint.durable import reason, write_durably
-from hpctrain.runs.claim.lease import CLAIMS, newest
-from hpctrain.runs.small_files import read_small
+from hpctrain.runs.bounded_read import read_small
+from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
+from hpctrain.runs.lock.lease import CLAIMS, newest
 from hpctrain.runs.status import job_id
 
 log = logging.getLogger(__name__)

@@ -8,8 +8,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 from hpctrain.errors import UsageError, say
-from hpctrain.runs.checkpoint.durable import reason, write_durably
-from hpctrain.runs.small_files import read_small
+from hpctrain.runs.bounded_read import read_small
+from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
 
 log = logging.getLogger(__name__)
 

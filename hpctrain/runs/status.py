@@ -14,7 +14,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from hpctrain.errors import require_format
-from hpctrain.runs.small_files import read_small
+from hpctrain.runs.bounded_read import read_small
 
 FORMAT = 1
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from hpctrain.sync.outer import Nesterov, SlowMo
-from hpctrain.sync.table import (
+from hpctrain.sync.config import (
     Average,
     Downpour,
     Elastic,
@@ -14,6 +13,7 @@ from hpctrain.sync.table import (
     RuleTable,
     SyncConfig,
 )
+from hpctrain.sync.outer_optimiser import Nesterov, SlowMo
 
 __all__ = [
     "Average",

@@ -37,13 +37,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.few_bits import FourBits
-from hpctrain.compress.sums import allreduce
+from hpctrain.compress.int4 import FourBits
+from hpctrain.compress.quantised_allreduce import allreduce
 from hpctrain.errors import NonFinite
-from hpctrain.models import norms
+from hpctrain.models import vector_ops
 from hpctrain.state import Counter, Placed, State
+from hpctrain.sync.config import Average
 from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, require_dtype
-from hpctrain.sync.table import Average
 from hpctrain.transport.communicator import Communicator
 
 _GRADIENT_NORM_DECAY = 0.9**8
@@ -82,10 +82,10 @@ class AverageRule(PeriodicRule):
         n_params, members = self._context.payload.n_params, self.members
         mean_N = self._mean(vector_N)
         own_P, mean_P = vector_N[:n_params], mean_N[:n_params]
-        said = [float(norms.distance(own_P, mean_P) ** 2)]
+        said = [float(vector_ops.distance(own_P, mean_P) ** 2)]
         if self._start_P is not None:
             lr = float(self._round[0] / self._round[1])
-            said += [float(norms.distance(own_P, self._start_P) ** 2), lr]
+            said += [float(vector_ops.distance(own_P, self._start_P) ** 2), lr]
             self._round.zero_()
         said_MK = members.gather(said)
         squares = said_MK.mean(0).tolist()
@@ -93,7 +93,7 @@ class AverageRule(PeriodicRule):
         if not math.isfinite(squares[0]):
             raise NonFinite("the parameters of a replica are inf or NaN")
         if self._start_P is not None:
-            moved = float(norms.distance(mean_P, self._start_P) ** 2)
+            moved = float(vector_ops.distance(mean_P, self._start_P) ** 2)
             tally["replica_diversity"] = squares[1] / moved if moved else 1.0
             # One for all, who do the same with it: it may follow the samples of each replica.
             lr = float(said_MK[:, 2].max())

@@ -17,12 +17,16 @@ its question is answered and keeps what it learns meanwhile for the next push; n
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from torch import Tensor
 
 from hpctrain.state import State
-from hpctrain.sync.centre import CentredRule
+from hpctrain.sync.centre_variable import CentredRule
 from hpctrain.sync.rule import RuleContext
-from hpctrain.sync.table import Downpour
+
+if TYPE_CHECKING:
+    from hpctrain.sync.config import Downpour
 
 
 class DownpourRule(CentredRule):

@@ -17,15 +17,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
-from hpctrain.models import norms
+from hpctrain.models import vector_ops
 from hpctrain.state import Placed, State
-from hpctrain.sync.centre import CentredRule
+from hpctrain.sync.centre_variable import CentredRule
 from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo
-from hpctrain.sync.table import Elastic
+
+if TYPE_CHECKING:
+    from hpctrain.sync.config import Elastic
 
 
 class ElasticRule(PeriodicRule):
@@ -49,7 +52,7 @@ class ElasticRule(PeriodicRule):
             return
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
-        apart = float(norms.distance(vector_N, self.centre_N) ** 2)
+        apart = float(vector_ops.distance(vector_N, self.centre_N) ** 2)
         distance = math.sqrt(self.members.gather([apart]).mean())
         if not math.isfinite(distance):
             raise NonFinite("the parameters of a replica are inf or NaN")

@@ -18,22 +18,74 @@ Source: Zeng et al. 2023, "Tackling Hybrid Heterogeneity on Federated Optimizati
 Diversity Maximization", arXiv 2310.02702, and the authors' code. length = "unit" is theirs: all u_i
 have length 1, so a round's length does not depend on how far replicas moved; "mean" restores that.
 Buffers and momentum that are mixed are averaged. With one replica nothing happens.
+
+The point of least norm in the convex hull of some vectors, from their inner products. Pure.
+
+Source: Frank-Wolfe with exact line search as used for multiple objectives by Sener and Koltun 2018,
+arXiv 1810.04650, algorithm 2; started at the best pair.
 """
 
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
-from hpctrain.models import norms
+from hpctrain.models import vector_ops
 from hpctrain.state import Placed, State
-from hpctrain.sync.minnorm import min_norm_weights
 from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo
-from hpctrain.sync.table import FedAware
+
+if TYPE_CHECKING:
+    from hpctrain.sync.config import FedAware
+
+
+def min_norm_weights(gram_MM: np.ndarray, tolerance: float = 1e-5, most: int = 1000) -> np.ndarray:
+    """(M,) weights w >= 0 of sum 1 that minimise |sum of w_i v_i|. Local, deterministic.
+
+    Args:
+        gram_MM: (M, M) float64, inner products of the vectors.
+        tolerance: Stop when the weights change by less, summed.
+        most: Iterations at most.
+    """
+    size = len(gram_MM)
+    weights = np.zeros(size)
+    best = (np.inf, 0, 0, 1.0)
+    for i in range(size):
+        for j in range(i, size):
+            share = _share(gram_MM[i, i], gram_MM[i, j], gram_MM[j, j])
+            square = (
+                share**2 * gram_MM[i, i]
+                + 2.0 * share * (1.0 - share) * gram_MM[i, j]
+                + (1.0 - share) ** 2 * gram_MM[j, j]
+            )
+            best = min(best, (square, i, j, share))
+    _, i, j, share = best
+    weights[i] += share
+    weights[j] += 1.0 - share
+    for _ in range(most):
+        products = gram_MM @ weights
+        vertex = int(products.argmin())
+        share = _share(float(weights @ products), float(products[vertex]), gram_MM[vertex, vertex])
+        after = share * weights
+        after[vertex] += 1.0 - share
+        moved = np.abs(after - weights).sum()
+        weights = after
+        if moved < tolerance:
+            break
+    return weights
+
+
+def _share(aa: float, ab: float, bb: float) -> float:
+    """The share of a, in [0, 1], for which |share * a + (1 - share) * b| is least."""
+    if ab >= aa:
+        return 1.0
+    if ab >= bb:
+        return 0.0
+    return (bb - ab) / (aa + bb - 2.0 * ab)
 
 
 class FedAwareRule(PeriodicRule):
@@ -55,8 +107,8 @@ class FedAwareRule(PeriodicRule):
             return
         delta_P = self._start_P - vector_N[:n_params]
         self._moved_P.lerp_(delta_P, self._config.alpha)
-        norm = float(norms.norm(self._moved_P))
-        lengths_M = members.gather([float(norms.norm(delta_P)), norm])
+        norm = float(vector_ops.norm(self._moved_P))
+        lengths_M = members.gather([float(vector_ops.norm(delta_P)), norm])
         if not np.isfinite(lengths_M).all():
             raise NonFinite("the parameters of a replica are inf or NaN")
         unit_P = self._moved_P / norm if norm else self._moved_P.clone()
@@ -72,7 +124,7 @@ class FedAwareRule(PeriodicRule):
         square = float(weights_M @ gram_MM @ weights_M)
         if self._config.form == "projection":
             members.mean(delta_P.numpy())
-            scale = float(norms.dot(delta_P, unit_P)) / square if square else 0.0
+            scale = float(vector_ops.dot(delta_P, unit_P)) / square if square else 0.0
         else:
             scale = lengths_M[:, 0].mean() if self._config.length == "mean" else 1.0
         if vector_N.numel() > n_params:

@@ -16,17 +16,20 @@ own covariance (`regularise.sam` has that form).
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hpctrain.errors import NonFinite
-from hpctrain.models import norms
+from hpctrain.models import vector_ops
 from hpctrain.state import State
-from hpctrain.sync.mixing import mixing_matrix
+from hpctrain.sync.gossip_mixing import mixing_matrix
 from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo
-from hpctrain.sync.table import Gossip
+
+if TYPE_CHECKING:
+    from hpctrain.sync.config import Gossip
 
 
 class GossipRule(PeriodicRule):
@@ -77,7 +80,7 @@ class GossipRule(PeriodicRule):
         """Collective. The consensus distance, sqrt(mean of |x_i - mean|^2)."""
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
-        apart = float(norms.distance(vector_N, mean_N) ** 2)
+        apart = float(vector_ops.distance(vector_N, mean_N) ** 2)
         distance = math.sqrt(self.members.gather([apart]).mean())
         if not math.isfinite(distance):
             raise NonFinite("the parameters of a replica are inf or NaN")

@@ -33,9 +33,9 @@ from torch import Tensor
 
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
+from hpctrain.sync.config import Leader
+from hpctrain.sync.leader_score import ProbeLoss, Score, TrainLoss
 from hpctrain.sync.rule import PeriodicRule, PolledRule, RuleContext, StepInfo
-from hpctrain.sync.score import ProbeLoss, Score, TrainLoss
-from hpctrain.sync.table import Leader
 
 _RECENT = 20
 """Elections that a leader's share is taken over."""

@@ -12,16 +12,18 @@ those that hold inf when the vector is made: masks of attention do.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import torch
 from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.models.flat import FlatModel
-from hpctrain.sync.table import BufferPolicy
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.host_memory import host_buffer
+from hpctrain.transport.pinned_memory import host_buffer
+
+if TYPE_CHECKING:
+    from hpctrain.sync.config import BufferPolicy
 
 
 class Held(Protocol):

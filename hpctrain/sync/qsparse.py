@@ -19,17 +19,20 @@ of several ranks), not layer by layer.
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.message import Coding, Header, Slot
-from hpctrain.compress.select import NOTHING, Selector
+from hpctrain.compress.sparse_codec import Coding, Header, Slot
+from hpctrain.compress.topk_select import NOTHING, Selector
 from hpctrain.errors import NonFinite
 from hpctrain.state import Placed, State
 from hpctrain.sync.rule import PeriodicRule, RuleContext, StepInfo, require_dtype
-from hpctrain.sync.table import Qsparse
+
+if TYPE_CHECKING:
+    from hpctrain.sync.config import Qsparse
 
 
 class QsparseRule(PeriodicRule):

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
-from hpctrain.sync.members import ReplicaGroup
 from hpctrain.sync.payload import TravellingVector
-from hpctrain.sync.table import RuleTable
-from hpctrain.sync.trigger import Elapsed, Trigger
+from hpctrain.sync.replica_group import ReplicaGroup
+from hpctrain.sync.sync_schedule import Elapsed, Trigger
+
+if TYPE_CHECKING:
+    from hpctrain.sync.config import RuleTable
 
 Phase = Literal["before_update", "after_update"]
 """before_update: after backward, on the parameters at which the gradient was taken."""

@@ -17,52 +17,52 @@ from functools import cached_property, partial
 
 import numpy as np
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 
-from hpctrain.batch.control import BatchControl
+from hpctrain import torch_compat
+from hpctrain.batch.controller import BatchControl
 from hpctrain.batch.policy import Decision
 from hpctrain.clock import Clock, Every, Reached, Stand
-from hpctrain.compress.kernels import report_fallbacks
-from hpctrain.config.run import Run
-from hpctrain.config.toml_text import to_toml
+from hpctrain.compress.numba_fallback import report_fallbacks
+from hpctrain.config.run_config import Run
+from hpctrain.config.toml_write import to_toml
 from hpctrain.data.loader import Batch, Loader
-from hpctrain.data.order import SampleOrder
 from hpctrain.data.partition import shards_of
+from hpctrain.data.sampler import SampleOrder
 from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.errors import NonFinite
-from hpctrain.exchange.clipping import ResidualClipping
-from hpctrain.models.average import AveragedWeights
+from hpctrain.exchange.residual_clipping import ResidualClipping
+from hpctrain.models.compile_and_checkpoint import uncompiled
+from hpctrain.models.ema import AveragedWeights
 from hpctrain.models.flat import FlatModel
-from hpctrain.models.layers import uncompiled
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.noise.form import choose_form
+from hpctrain.noise.estimator_choice import choose_form
+from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.noise.measurement import MeasuredStep, Measurement
-from hpctrain.noise.whole_set import measure_diversity
 from hpctrain.regularise.regularisers import Regularisers
-from hpctrain.runs.checkpoint.comparison import Expectation
-from hpctrain.runs.recording.journal import Journal
-from hpctrain.runs.recording.names import MetricNames
+from hpctrain.runs.checkpoint.replica_consistency import Expectation
+from hpctrain.runs.metrics.name_checks import MetricNames
+from hpctrain.runs.metrics.run_logger import Journal
 from hpctrain.state import Counter, State, Stateful
+from hpctrain.sync.eval_weights import Views
 from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.trigger import Elapsed
-from hpctrain.sync.views import Views
-from hpctrain.trainer import stop as signals
-from hpctrain.trainer.agreement import Agreement, News
-from hpctrain.trainer.best import Best
-from hpctrain.trainer.budget import Budget
-from hpctrain.trainer.build_rules import (
+from hpctrain.sync.sync_schedule import Elapsed
+from hpctrain.trainer import stop_request as signals
+from hpctrain.trainer.build_distributed import (
     connect,
     find_scopes,
     make_rules,
     probe_forward,
     reserve_probe,
 )
-from hpctrain.trainer.keeper import Keeper
-from hpctrain.trainer.random_state import RandomState
-from hpctrain.trainer.stopwatch import Stopwatch
-from hpctrain.trainer.unreached import Unreached
+from hpctrain.trainer.control_plane import Agreement, News
+from hpctrain.trainer.early_stopping import Best
+from hpctrain.trainer.node_hour_budget import Budget
+from hpctrain.trainer.rng_state import RandomState
+from hpctrain.trainer.run_manager import Keeper
+from hpctrain.trainer.step_timer import Stopwatch
+from hpctrain.trainer.unused_params import Unreached
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.step_message import Maxima, Sums
+from hpctrain.transport.control_message import Maxima, Sums
 from hpctrain.transport.watchdog import Watchdog
 
 _LOOKED_AT = 10
@@ -487,7 +487,9 @@ class Session:
         order.never_single = self._refuses_one(train, trains=True)
         if run.train.steps:
             clock.total_samples = order.samples_in(run.train.steps, first)
-        norms = any(isinstance(layer, _BatchNorm) for layer in self.flat.module.modules())
+        norms = any(
+            isinstance(layer, torch_compat.BatchNormBase) for layer in self.flat.module.modules()
+        )
         if norms and run.batch.adaptive:
             order.least_left = 2 * size
         clock.own_pace = order.own_pace = run.own_pace
@@ -501,7 +503,7 @@ class Session:
         layers without running statistics matter.
         """
         flat, parts = self.flat, list(self.flat.module.modules())
-        norms = [part for part in parts if isinstance(part, _BatchNorm)]
+        norms = [part for part in parts if isinstance(part, torch_compat.BatchNormBase)]
         if not any(trains or norm.running_mean is None for norm in norms):
             return False
         # Compiled for a batch of one, the model would be slower with all others.
@@ -512,7 +514,7 @@ class Session:
                 inputs, targets = inputs.to(self.device), targets.to(self.device)
                 per_sample_loss(flat.module, self.spec, inputs, targets)
             except ValueError as error:
-                return "more than 1 value per channel" in str(error)
+                return torch_compat.SINGLE_SAMPLE_ERROR in str(error)
             except Exception:  # noqa: BLE001 - it comes again where there is more to say of it
                 return False
         return False

@@ -25,7 +25,7 @@ from hpctrain.errors import (
     UsageError,
     printable,
 )
-from hpctrain.transport.lost_process import is_lost_process
+from hpctrain.transport.peer_failure import is_lost_process
 
 log = logging.getLogger(__name__)
 

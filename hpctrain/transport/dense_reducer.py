@@ -9,7 +9,7 @@ from typing import Literal
 import torch
 
 from hpctrain.transport.communicator import Communicator, DenseReducer
-from hpctrain.transport.half_sum import WireDtype
+from hpctrain.transport.half_allreduce import WireDtype
 
 _FOR_EVER_S = 1e8
 
@@ -49,13 +49,13 @@ def make_reducer(
         from hpctrain.transport.threads import ThreadReducer
 
         return ThreadReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
-    from hpctrain.transport.backend import choose_backend
+    from hpctrain.transport.backend_selection import choose_backend
 
     chosen, remark = choose_backend(backend, comm, device, wire)
     if scatter and chosen == "horovod":
         chosen = "mpi"
     if chosen == "nccl":
-        from hpctrain.transport.nccl import NcclReducer
+        from hpctrain.transport.nccl_reducer import NcclReducer
 
         return NcclReducer(
             comm,
@@ -65,7 +65,7 @@ def make_reducer(
             timeout_s=abort_s or _FOR_EVER_S,
         )
     if chosen == "horovod":
-        from hpctrain.transport.hvd import HorovodReducer
+        from hpctrain.transport.horovod_reducer import HorovodReducer
 
         return HorovodReducer(
             comm, names=names, wire_dtype=wire, stall_check_s=stall_check_s, device=device
@@ -84,7 +84,7 @@ def prepare_horovod(comm: Communicator, labels: Sequence[Hashable], stall_check_
         BackendError: Horovod is not available here.
     """
     if not _is_of_threads(comm):
-        from hpctrain.transport.hvd import add_process_sets
+        from hpctrain.transport.horovod_reducer import add_process_sets
 
         add_process_sets(comm, labels, stall_check_s)
 

@@ -16,9 +16,9 @@ from collections.abc import Sequence
 import torch
 
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.half_sum import BucketOrder, BucketSum, WireDtype, describe
-from hpctrain.transport.shared_verbs import timed
-from hpctrain.transport.staging import Staged, Staging
+from hpctrain.transport.communicator_base import timed
+from hpctrain.transport.half_allreduce import BucketOrder, BucketSum, WireDtype, describe
+from hpctrain.transport.host_staging import Staged, Staging
 
 _LANES = 2
 

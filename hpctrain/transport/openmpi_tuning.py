@@ -18,7 +18,7 @@ whatever else leaves that node: milliseconds per ring step on a loaded link. Rin
 Open MPI keeps messages within a node, and shared windows, in files of /dev/shm whose names anybody
 can foretell, and takes a file that is there already. They go to a folder that only this user can
 open. Its mpirun does the like with a folder in /tmp. Where hpctrain writes the command it names
-another one (`launch/mpirun_files.py`); where a person does, `check_session` can only refuse.
+another one (`launch/mpirun_session_dir.py`); where a person does, `check_session` can only refuse.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.private_folder import private_folder
+from hpctrain.transport.private_tmpdir import private_folder
 
 RING_FROM_BYTES = 1 << 20
 EAGER_BYTES = 2 << 20

@@ -25,10 +25,16 @@ from weakref import WeakSet
 import numpy as np
 
 from hpctrain.errors import EXIT_INTERNAL, EXIT_PROCESS_LOST, UsageError
-from hpctrain.transport.activity import Activity
 from hpctrain.transport.communicator import Communicator, Ledger, Mailbox
-from hpctrain.transport.stacks import locate
-from hpctrain.transport.stall import SILENT_BEATS, LastReport, RankPosition, Stall, classify
+from hpctrain.transport.io_activity import Activity
+from hpctrain.transport.stall_diagnosis import (
+    SILENT_BEATS,
+    LastReport,
+    RankPosition,
+    Stall,
+    classify,
+)
+from hpctrain.transport.thread_stacks import locate
 from hpctrain.units import seconds
 
 log = logging.getLogger(__name__)

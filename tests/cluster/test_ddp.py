@@ -7,8 +7,8 @@ import random
 import pytest
 import torch
 
-from benchmarks import ddp_faults
-from benchmarks.faults.script_trial import ReadmeTrial
+from benchmarks.faults import ddp_faults
+from benchmarks.faults.harness.script_trial import ReadmeTrial
 from hpctrain.errors import EXIT_INTERNAL
 from tests.cluster.site import Site, reach, status
 from tests.cluster.slurm import Slurm

@@ -99,7 +99,7 @@ MISNAMED = """
 import socket
 import torch
 from hpctrain.transport import mpi
-from hpctrain.transport.nccl import NcclReducer
+from hpctrain.transport.nccl_reducer import NcclReducer
 socket.gethostname = lambda: "127.0.1.1"
 comm = mpi.start()
 reducer = NcclReducer(comm, names=["a"], backend="gloo")
@@ -239,7 +239,7 @@ def test_training_on_four_nodes_equals_training_on_one(
 
 
 def test_a_model_spread_over_each_node_trains_between_them(cluster: Cluster) -> None:
-    command = [sys.executable, "-m", "benchmarks.fully_shard"]
+    command = [sys.executable, "-m", "benchmarks.speed.fully_shard"]
     out = cluster.run(command, ranks=4, per_node=2)
     found = json.loads(out[out.index("{") : out.rindex("}") + 1])
     assert found["nodes"] == 2

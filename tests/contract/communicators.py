@@ -1,6 +1,6 @@
 """What every `Communicator` must do, written once: functions of a communicator that assert.
 
-`tests/unit/test_threads.py` runs them on threads, `tests/ranks/test_communicator.py` under mpirun.
+`tests/unit/transport/test_threads.py` runs them on threads, `tests/ranks/test_communicator.py` under mpirun.
 """
 
 from __future__ import annotations

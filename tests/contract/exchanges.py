@@ -1,6 +1,6 @@
 """What every exchange must do, written once: functions of (communicator, row) that assert.
 
-A row is an [exchange] table. `tests/unit/test_exchanges.py` runs them on threads,
+A row is an [exchange] table. `tests/unit/exchange/test_exchanges.py` runs them on threads,
 `tests/ranks/test_exchanges.py` under mpirun.
 """
 
@@ -29,6 +29,7 @@ from contract.rig import (
     gradient,
     summed,
 )
+from hpctrain.custom_loop.attach import attach
 from hpctrain.errors import ConfigError
 from hpctrain.exchange import (
     Auto,
@@ -41,7 +42,6 @@ from hpctrain.exchange import (
     Topk,
 )
 from hpctrain.state import Placed, State
-from hpctrain.trainer.own_loop.attach import attach
 from hpctrain.transport.communicator import Communicator
 
 ROWS = [

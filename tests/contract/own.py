@@ -15,12 +15,12 @@ from typing import Any
 from contract import exchanges, policies, regularisers, rules
 from contract.rig import Rig, Row
 from hpctrain.batch import AdaptiveTable, BatchTable
-from hpctrain.config.read import from_mapping, load
+from hpctrain.config.loader import from_mapping, load
 from hpctrain.exchange import ExchangeTable
 from hpctrain.regularise import RegulariserTable
-from hpctrain.start import run_on
 from hpctrain.sync import RuleTable
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 from tests.trained import trained

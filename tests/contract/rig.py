@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.exchange.setting import ExchangeContext
+from hpctrain.exchange.context import ExchangeContext
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import OptimiserConfig, Sgd
 from hpctrain.state import Span, State

@@ -9,19 +9,19 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpctrain.compress.few_bits import FourBits
+from hpctrain.compress.int4 import FourBits
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import Sgd
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync import Average, Elastic, FedAware, Gossip, Leader, Nesterov, Qsparse, SlowMo
-from hpctrain.sync.members import ReplicaGroup
-from hpctrain.sync.minnorm import min_norm_weights
-from hpctrain.sync.mixing import mixing_matrix
+from hpctrain.sync.config import RuleTable
+from hpctrain.sync.fedaware import min_norm_weights
+from hpctrain.sync.gossip_mixing import mixing_matrix
 from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, StepInfo
-from hpctrain.sync.rules import NamedRule, Rules
-from hpctrain.sync.table import RuleTable
-from hpctrain.sync.trigger import Elapsed
+from hpctrain.sync.rule_chain import NamedRule, Rules
+from hpctrain.sync.sync_schedule import Elapsed
 from hpctrain.transport.communicator import Communicator
 
 N, STEPS, LR = 7, 12, 0.1

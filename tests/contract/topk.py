@@ -18,9 +18,9 @@ from contract.rig import (
     gradient,
     summed,
 )
-from hpctrain.compress.message import Coding
+from hpctrain.compress.sparse_codec import Coding
 from hpctrain.exchange import Auto, Topk
-from hpctrain.exchange.topk.owner import Cyclic
+from hpctrain.exchange.topk.sparse_reduce_scatter import Cyclic
 from hpctrain.optimiser import AdamW, Sgd
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator

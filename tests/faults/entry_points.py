@@ -214,10 +214,10 @@ def collate(items):
 def main(entry_point):
     if FAULT == "late":
         change_directory()
-        if importlib.util.find_spec("hpctrain.trainer.own_loop.script_watchdog"):
-            from hpctrain.trainer.own_loop import script_watchdog
+        if importlib.util.find_spec("hpctrain.custom_loop.watchdog"):
+            from hpctrain.custom_loop import watchdog
 
-            script_watchdog._WARN_S, script_watchdog._HEARTBEAT_S = 2.0, 0.5
+            watchdog._WARN_S, watchdog._HEARTBEAT_S = 2.0, 0.5
     torch.manual_seed(0)
     net = Net()
     if entry_point in ("lightning", "transformers"):

@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 
-from hpctrain.config.read import load
-from hpctrain.runs import report
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import load
+from hpctrain.runs import status_text
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 from tests.faults.conftest import HPCTRAIN, ROOT, Job, Jobs, wait_for_steps
 from tests.needs import why_no_horovod
@@ -102,7 +102,7 @@ def test_asked_to_stop_saves_exits_75_and_continues_bitwise(jobs, undisturbed):
         if attempt == 2:
             job.process.send_signal(signal.SIGUSR1)
         else:
-            report.stop(run)
+            status_text.stop(run)
         asked.touch()
         assert_stopped(job, run)
         asked.unlink()

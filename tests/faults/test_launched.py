@@ -104,7 +104,7 @@ def test_a_rank_that_does_not_come_ends_the_examination(run_ranks):
         "from hpctrain.doctor import clocks, collect\n"
         "from hpctrain.doctor.facts import Probe\n"
         "from hpctrain.transport import mpi\n"
-        "from hpctrain.transport.launcher import launch_from_environment\n"
+        "from hpctrain.transport.launcher_env import launch_from_environment\n"
         "mpi.start()  # before the limit begins, however long it takes\n"
         "collect.probe = lambda stages: Probe()\n"
         "if launch_from_environment().rank == 1:\n"

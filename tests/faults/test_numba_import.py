@@ -47,10 +47,10 @@ for command in (["--help"], *checks):
     without_numba(command)
 
 import torch
-from hpctrain.config.read import load
+from hpctrain.config.loader import load
 from hpctrain.exchange import Dense
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.builder import Options, World
 from hpctrain.transport.threads import run_threads
 from pathlib import Path
 
@@ -72,7 +72,7 @@ without_numba("attach")
 
 int4 = Dense(wire_dtype="int4")
 run_threads(2, lambda comm: train(lambda *given: hpctrain.attach(*given, int4, comm)))
-assert "hpctrain.compress.few_bits_numba" in sys.modules
+assert "hpctrain.compress.int4_numba" in sys.modules
 """
 
 

@@ -20,8 +20,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from hpctrain.analysis.report.history import load_history
-from hpctrain.runs import report
+from hpctrain.analysis.report.run_history import load_history
+from hpctrain.runs import status_text
 from tests.faults.conftest import HANGS_S, ROOT
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can be two users")
@@ -194,5 +194,5 @@ def test_what_he_prepares_has_no_effect_and_secrets_stay_closed(place):
     seen = he(lambda: readable(runs))
     assert {"second/status.json", "second/config.toml", "second/metrics.jsonl"} <= set(seen)
     assert not [name for name in seen if "secret" in (runs / name).read_text(errors="replace")]
-    assert "complete" in he(lambda: report.status(runs / "second"))
+    assert "complete" in he(lambda: status_text.status(runs / "second"))
     assert he(lambda: len(load_history(runs / "second").steps["step"])) == n_steps

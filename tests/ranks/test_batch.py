@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from hpctrain.config.read import from_mapping
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from tests.golden_run import MLP, step_losses
 from tests.needs import HOROVOD
 

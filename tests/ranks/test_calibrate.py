@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from hpctrain.analysis.calibrate import calibrate
-from hpctrain.analysis.calibration import FILE, CalibrationRequest
-from hpctrain.config.read import from_mapping, load
+from hpctrain.analysis.critical_batch_result import FILE, CalibrationRequest
+from hpctrain.analysis.critical_batch_search import calibrate
+from hpctrain.config.loader import from_mapping, load
 from hpctrain.runs.checkpoint.manifest import folder_name
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from tests.golden_run import MLP, step_losses
 
 

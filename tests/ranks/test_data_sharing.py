@@ -11,7 +11,7 @@ import pytest
 from data_files import write_mnist
 
 from hpctrain.data import Digits, Idx, Synthetic, Text
-from hpctrain.data.order import SampleOrder
+from hpctrain.data.sampler import SampleOrder
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from hpctrain.analysis.diversity import measure_run
-from hpctrain.config.read import from_mapping
-from hpctrain.trainer.build import World
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import World
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 

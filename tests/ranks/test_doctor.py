@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.doctor import clocks, gpu_speed, network, storage
-from hpctrain.doctor.collect import collect
+from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_checks
+from hpctrain.doctor.collect_facts import collect
 from hpctrain.doctor.report import Report
-from hpctrain.doctor.run import examine, tell
+from hpctrain.doctor.run_doctor import examine, tell
 from hpctrain.transport import mpi
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher import launch_from_environment
+from hpctrain.transport.launcher_env import launch_from_environment
 
 
 @pytest.mark.ranks(1, 2, 3, 4, limit_s=60)
@@ -28,12 +28,12 @@ def test_one_report_and_one_exit_code(comm: Communicator, rank_tmp_path: Path) -
 
 @pytest.mark.ranks(2, 3)
 def test_what_is_measured(comm: Communicator, rank_tmp_path: Path) -> None:
-    stored = storage.try_folder(rank_tmp_path, comm)
+    stored = storage_checks.try_folder(rank_tmp_path, comm)
     assert (stored is None) == (comm.rank > 0)
     assert stored is None or (stored.blind, stored.problem) == ((), "")
-    assert clocks.measure(comm) == []
-    measured = network.measure(comm)
-    assert [one.n_bytes for one in measured] == list(network.SIZES_BYTES)
+    assert clock_skew.measure(comm) == []
+    measured = network_bandwidth.measure(comm)
+    assert [one.n_bytes for one in measured] == list(network_bandwidth.SIZES_BYTES)
     assert all(one.size == comm.size and one.mb_per_s > 0 for one in measured)
 
 

@@ -13,12 +13,12 @@ from contract.rig import Row
 from torch import nn
 
 from hpctrain.exchange import Auto, Topk
-from hpctrain.exchange.setting import ExchangeContext
-from hpctrain.exchange.topk import running
+from hpctrain.exchange.context import ExchangeContext
+from hpctrain.exchange.topk import exchange as running
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser import Sgd
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.host_memory import HostCopy
+from hpctrain.transport.pinned_memory import HostCopy
 
 Check = Callable[[Communicator, Row], None]
 COUNTED = [topk.bytes_counted_are_bytes_stated, topk.warm_up_goes_down_to_the_density]

@@ -10,14 +10,14 @@ import torch.distributed as dist
 from torch import nn
 
 from hpctrain import attach, reconcile, track
+from hpctrain.custom_loop.grad_sync.fsdp import LocalParts
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models.module_state import module_state
 from hpctrain.runs.checkpoint.manifest import latest
 from hpctrain.runs.checkpoint.restore import load_model
 from hpctrain.sync import Average, Leader
-from hpctrain.trainer.own_loop.sharded_model import LocalParts
-from hpctrain.transport.nccl import begin_distributed
+from hpctrain.transport.nccl_reducer import begin_distributed
 from tests.fake_gpu import one_gpu
 
 pytestmark = pytest.mark.ranks(4)

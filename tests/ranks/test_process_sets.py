@@ -12,11 +12,11 @@ import torch
 from contract.reducers import reduce_step
 from safetensors.torch import load_file
 
-from hpctrain.config.read import from_mapping
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.hvd import HorovodReducer, add_process_sets
+from hpctrain.transport.horovod_reducer import HorovodReducer, add_process_sets
 from hpctrain.transport.topology import Topology
 from tests.full_run import activity
 from tests.golden_run import MLP

@@ -14,9 +14,9 @@ from contract import reducers
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_reducer
-from hpctrain.transport.hvd import HorovodReducer, features
+from hpctrain.transport.horovod_reducer import HorovodReducer, features
 from hpctrain.transport.mpi_reducer import MpiReducer
-from hpctrain.transport.nccl import TAKEN, NcclReducer, begin_distributed, standing
+from hpctrain.transport.nccl_reducer import TAKEN, NcclReducer, begin_distributed, standing
 from tests.needs import needs_horovod
 
 make_gloo = partial(NcclReducer, backend="gloo", timeout_s=60.0)

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.config.read import load
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import load
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from tests.recorded import losses
 
 RELEASED = Path(__file__).parents[1] / "released"

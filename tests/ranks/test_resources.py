@@ -9,13 +9,13 @@ import torch
 import hpctrain
 from hpctrain.sync import Average
 from hpctrain.transport import mpi
-from hpctrain.transport.mpi import resources
+from hpctrain.transport.mpi import resource_cleanup
 
 
-def free_unused() -> set[resources.Key]:
+def free_unused() -> set[resource_cleanup.Key]:
     """Return the resources that remain."""
-    resources.free_unused(mpi.MPI.COMM_WORLD)
-    return set(resources._RESOURCES)
+    resource_cleanup.free_unused(mpi.MPI.COMM_WORLD)
+    return set(resource_cleanup._RESOURCES)
 
 
 @pytest.mark.ranks(2)
@@ -54,5 +54,5 @@ def test_a_training_frees_what_the_earlier_ones_left(comm, rank_tmp_path):
         counts = []
         for number in range(2):
             train(rank_tmp_path / f"{train.__name__}-{number}")
-            counts.append(len(resources._RESOURCES))
+            counts.append(len(resource_cleanup._RESOURCES))
         assert counts[1] <= counts[0]

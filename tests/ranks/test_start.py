@@ -9,7 +9,7 @@ import pytest
 from hpctrain.errors import BackendError
 from hpctrain.transport import mpi
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.mpi import window as mpi_window
+from hpctrain.transport.mpi import shared_window as mpi_window
 from hpctrain.transport.openmpi_tuning import RING_FROM_BYTES
 
 

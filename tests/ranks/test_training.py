@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from torch import nn
 
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from tests.golden_run import GOLDEN, MLP, step_losses
 from tests.needs import HOROVOD
 

@@ -7,8 +7,8 @@ import re
 
 import pytest
 
-from benchmarks import ddp_faults
-from benchmarks.faults import script_trial
+from benchmarks.faults import ddp_faults
+from benchmarks.faults.harness import script_trial
 from tests.cluster.cluster import ROOT
 
 GOOD = {
@@ -61,4 +61,4 @@ def test_a_repeated_trial_does_not_hide_the_failed_one():
 def test_the_page_has_the_tables_of_the_record():
     page = (ROOT / "docs/studies/faults.md").read_text()
     for table in ddp_faults.tables(ddp_faults.read(ddp_faults.RECORD)):
-        assert table in page, "see: python -m benchmarks.ddp_faults tables"
+        assert table in page, "see: python -m benchmarks.faults.ddp_faults tables"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.axes import report
-from benchmarks.axes.cases import (
+from benchmarks.convergence.ablation import report
+from benchmarks.convergence.ablation.cases import (
     FIXED,
     FLAGSHIP,
     LRS,
@@ -17,7 +17,7 @@ from benchmarks.axes.cases import (
     Case,
     Log,
 )
-from benchmarks.axes.cluster import NEVER, OFTEN
+from benchmarks.convergence.ablation.cluster import NEVER, OFTEN
 from hpctrain.batch import StepTimes
 
 KINDS = {

@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("scipy")
 
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from studies.non_iid import PARTS, Case
 from studies.non_iid_report import Runs
 

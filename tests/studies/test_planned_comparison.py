@@ -8,11 +8,11 @@ import sys
 
 import pytest
 
-from benchmarks import time_to_target
-from benchmarks.peers import common_loss
-from benchmarks.peers.log import Log, key_of
-from benchmarks.peers.plan import PLANS, Progress
-from benchmarks.peers.tasks import ALONE_FOR_EVER, DDP_DENSE, SYSTEMS, topk
+from benchmarks.convergence import time_to_target
+from benchmarks.convergence.peers import common_loss
+from benchmarks.convergence.peers.log import Log, key_of
+from benchmarks.convergence.peers.plan import PLANS, Progress
+from benchmarks.convergence.peers.tasks import ALONE_FOR_EVER, DDP_DENSE, SYSTEMS, topk
 
 DILOCO = "hpctrain DiLoCo, every 32"
 PLAN = dataclasses.replace(

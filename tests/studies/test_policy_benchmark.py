@@ -1,20 +1,20 @@
-"""What `benchmarks.batch_policies` makes of its trainings and timings."""
+"""What `benchmarks.convergence.batch_policies` makes of its trainings and timings."""
 
 import math
 from dataclasses import replace
 
 import pytest
 
-from benchmarks.batch import report, tasks
-from benchmarks.batch.adaptdl import AdaptDL
-from benchmarks.batch.cluster import fitted
-from benchmarks.batch.runs import Case, Log, fingerprint
-from benchmarks.batch.target import arrival, level
-from benchmarks.batch.tasks import FIXED_START, START, TASKS, methods
-from benchmarks.batch.train import train
+from benchmarks.convergence.batch import report, tasks
+from benchmarks.convergence.batch.adaptdl import AdaptDL
+from benchmarks.convergence.batch.cluster import fitted
+from benchmarks.convergence.batch.runs import Case, Log, fingerprint
+from benchmarks.convergence.batch.target import arrival, level
+from benchmarks.convergence.batch.tasks import FIXED_START, START, TASKS, methods
+from benchmarks.convergence.batch.train import train
 from hpctrain.batch import Seen, StepTimes
-from hpctrain.batch.table import Goodput
-from hpctrain.config.read import from_mapping
+from hpctrain.batch.config import Goodput
+from hpctrain.config.loader import from_mapping
 from hpctrain.noise.estimate import GroupSums
 
 CURVE = [[0, 0, 9.0], [10, 100, 3.0], [20, 200, 1.0], [30, 300, 2.0], [40, 400, 1.0]]

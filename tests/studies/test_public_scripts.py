@@ -1,4 +1,4 @@
-"""What `python -m benchmarks.public_scripts` writes into scripts, and says of their updates."""
+"""What `python -m benchmarks.correctness.public_scripts` writes into scripts, and says of their updates."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from benchmarks.public_scripts.__main__ import Script, Training, compared
+from benchmarks.correctness.public_scripts.__main__ import Script, Training, compared
 
 
 def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):

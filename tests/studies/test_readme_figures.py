@@ -7,7 +7,7 @@ import shlex
 import subprocess
 import sys
 
-from benchmarks.peers.tasks import SYSTEMS
+from benchmarks.convergence.peers.tasks import SYSTEMS
 from tests.cluster.cluster import ROOT
 
 COLUMNS = (
@@ -20,7 +20,9 @@ COLUMNS = (
 def test_the_times_are_those_that_the_documented_command_prints():
     assert not any("optimiser" in SYSTEMS[name].tables for name in COLUMNS)
     page = (ROOT / "docs/benchmarks.md").read_text()
-    (command,) = re.findall(r"^python (-m benchmarks.time_to_target compare .*)", page, re.M)
+    (command,) = re.findall(
+        r"^python (-m benchmarks.convergence.time_to_target compare .*)", page, re.M
+    )
     printed = subprocess.check_output([sys.executable, *shlex.split(command)], cwd=ROOT, text=True)
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in printed.splitlines()]
     times = {row[0]: [cell.split(" s")[0] for cell in row[6::2]] for row in rows if row}

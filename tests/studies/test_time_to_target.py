@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.peers import report
-from benchmarks.peers.job import Job
-from benchmarks.peers.log import Log, key_of
-from benchmarks.peers.plan import PLANS
-from benchmarks.peers.target import Target
-from benchmarks.peers.tasks import DENSE, SYSTEMS, TASKS
-from hpctrain.config.read import from_mapping
+from benchmarks.convergence.peers import report
+from benchmarks.convergence.peers.job import Job
+from benchmarks.convergence.peers.log import Log, key_of
+from benchmarks.convergence.peers.plan import PLANS
+from benchmarks.convergence.peers.target import Target
+from benchmarks.convergence.peers.tasks import DENSE, SYSTEMS, TASKS
+from hpctrain.config.loader import from_mapping
 
 ANYWHERE = [name for name, one in SYSTEMS.items() if "optimiser" not in one.tables]
 PAIRS = [(t, s) for t in TASKS for s in (PLANS[t].systems if t in PLANS else ANYWHERE)]

@@ -23,7 +23,7 @@ from torch.distributed.optim import PostLocalSGDOptimizer, ZeroRedundancyOptimiz
 from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain.transport import mpi
-from hpctrain.transport.nccl import begin_distributed
+from hpctrain.transport.nccl_reducer import begin_distributed
 from tests.resuming import Script, assert_exact, mlp
 
 

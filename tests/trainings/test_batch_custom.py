@@ -14,7 +14,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.state import State
 from tests.recorded import lines
 from tests.trainings.test_batch_training import TREE, plan, train
-from tests.unit.test_batch_control import Measured, control
+from tests.unit.batch.test_batch_controller import Measured, control
 
 
 class Doubling:

@@ -11,13 +11,13 @@ import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.errors import ConfigError
-from hpctrain.noise.epoch import EpochDiversity
+from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.start import RunOutcome, run_on
 from hpctrain.trainer import session as trainer_session
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import RunOutcome, run_on
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.watchdog import Watchdog
 from tests.golden_run import MLP

@@ -12,8 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.analysis.calibrate import calibrate, lr_factor
-from hpctrain.analysis.calibration import (
+from hpctrain.analysis.critical_batch_result import (
     Branch,
     Calibration,
     CalibrationRequest,
@@ -21,16 +20,17 @@ from hpctrain.analysis.calibration import (
     block_means,
     smoothed,
 )
+from hpctrain.analysis.critical_batch_search import calibrate, lr_factor
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.read import from_mapping, load
+from hpctrain.config.loader import from_mapping, load
 from hpctrain.errors import NonFinite, UsageError
-from hpctrain.noise import throttle
+from hpctrain.noise import measurement
 from hpctrain.noise.estimate import NoiseEstimate
-from hpctrain.noise.squares import GradientMeter
+from hpctrain.noise.grad_norms import GradientMeter
 from hpctrain.runs.checkpoint.manifest import fingerprint, folder_name
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
-from hpctrain.trainer.stop import StopRequest
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.stop_request import StopRequest
 from hpctrain.transport.threads import RankError, run_threads
 from studies import critical_batch as study
 from tests.golden_run import MLP, step_losses
@@ -111,7 +111,7 @@ def test_branches_do_not_depend_on_the_number_of_ranks(tmp_path):
 def test_a_larger_batch_takes_more_passes_of_the_same_size(tmp_path, monkeypatch):
     folder = train(DIGITS, 2, tmp_path / "run")
     shapes: set[tuple[int, int]] = set()
-    from hpctrain.analysis import calibrate as module
+    from hpctrain.analysis import critical_batch_search as module
 
     step = module.take_step
 
@@ -127,7 +127,7 @@ def test_a_larger_batch_takes_more_passes_of_the_same_size(tmp_path, monkeypatch
 
 def test_noise_that_costs_too_much_is_measured_less_often(tmp_path, monkeypatch):
     folder = train(DIGITS, 2, tmp_path / "run")
-    monkeypatch.setattr(throttle, "COST_LIMIT", 0.0)  # whatever it costs is too much
+    monkeypatch.setattr(measurement, "COST_LIMIT", 0.0)  # whatever it costs is too much
     measured: list[int] = []
     begin = GradientMeter.begin
 

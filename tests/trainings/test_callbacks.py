@@ -16,10 +16,10 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
-from hpctrain.callbacks.followed import library
+from hpctrain.callbacks.base import library
+from hpctrain.custom_loop.handle import script_on
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
-from hpctrain.runs.report import status
-from hpctrain.trainer.own_loop.door import script_on
+from hpctrain.runs.status_text import status
 from hpctrain.transport.threads import RankError, run_threads
 
 # The libraries warn of their own code, and of settings that only a small test has.

@@ -11,12 +11,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 from hpctrain import attach, reconcile, track
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models.flat import FlatModel
-from hpctrain.start import run_on
 from hpctrain.sync import Average, Elastic
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport import threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads

@@ -1,9 +1,9 @@
 """A configured run with `clip_norm` scales the residual of an outlier, also across a resume."""
 
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.exchange.dense import DenseExchange
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 from tests.trained import trained
 from tests.trainings.test_gpu import TREE

@@ -11,9 +11,9 @@ import pytest
 from data_files import write_cifar
 from tiny_pretrained import overrides_for, save_tiny_model
 
-from hpctrain.config.read import load
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import load
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -16,12 +16,12 @@ import torch
 from data_files import load
 from recorded import losses
 
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.data import CustomData
-from hpctrain.data.workers import Workers
+from hpctrain.data.worker_processes import Workers
 from hpctrain.errors import DataError
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 
 MODULE = """

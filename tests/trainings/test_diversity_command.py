@@ -17,18 +17,18 @@ from conftest import outside_any_launch
 from rich.console import Console
 
 from hpctrain.analysis.diversity import DiversityReport, measure_run
-from hpctrain.analysis.diversity_table import meaning, show
+from hpctrain.analysis.diversity_report import meaning, show
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError, NonFinite, UsageError
 from hpctrain.models import Logistic
 from hpctrain.models.flat import FlatModel
+from hpctrain.noise import full_dataset_diversity as census
 from hpctrain.noise import glm
-from hpctrain.noise import whole_set as census
 from hpctrain.noise.diversity import of_matrix
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 

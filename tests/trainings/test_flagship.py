@@ -13,10 +13,10 @@ import torch
 from safetensors.torch import load_file
 
 from hpctrain.batch import StepTimes
-from hpctrain.config.read import Loaded, load
+from hpctrain.config.loader import Loaded, load
 from hpctrain.loop import run_training
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.trainer.build import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_session
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines

@@ -16,21 +16,21 @@ import torch
 from torch import nn
 
 from hpctrain import attach, reconcile
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
+from hpctrain.data.config import Source
 from hpctrain.data.spec import Spec
-from hpctrain.data.table import Source
 from hpctrain.exchange import Dense, Topk
 from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.sgd import SgdOptimiser
-from hpctrain.start import run_on
 from hpctrain.sync import Average
-from hpctrain.trainer import build
-from hpctrain.trainer.build import Options, World
-from hpctrain.transport import gpus, threads
+from hpctrain.trainer import builder
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport import gpu_assignment, threads
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import ThreadReducer, run_threads
-from hpctrain.transport.threads.baton import RankError
+from hpctrain.transport.threads.scheduler import RankError
 from tests.fake_gpu import FakeGpu, one_gpu
 from tests.fake_gpu_nccl import with_nccl
 
@@ -268,7 +268,7 @@ def test_layers_are_compiled_for_fixed_shapes_where_batches_stay(
     def compile_layers(module, *, fixed_shapes):
         asked.append((fixed_shapes, torch.backends.cudnn.benchmark))
 
-    monkeypatch.setattr(build, "compile_layers", compile_layers)
+    monkeypatch.setattr(builder, "compile_layers", compile_layers)
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
     monkeypatch.setattr(torch, "compile", lambda function, **_: function)
     with one_gpu(monkeypatch):
@@ -288,7 +288,7 @@ def test_the_loss_of_tokens_is_compiled_on_a_gpu(device, tmp_path, monkeypatch):
 
         return call
 
-    monkeypatch.setattr(build, "compile_layers", lambda *_, **__: None)
+    monkeypatch.setattr(builder, "compile_layers", lambda *_, **__: None)
     monkeypatch.setattr("hpctrain.models.loss._compiled", compiled)
     arguments = {"count": 16, "context": 4, "vocabulary": 16}
     tree = TREE | {
@@ -315,7 +315,9 @@ def test_cores_that_a_gpu_leaves_read_the_data(device, readers, tmp_path, monkey
 
 def test_a_script_that_puts_all_ranks_on_the_first_gpu_is_refused(monkeypatch):
     with one_gpu(monkeypatch):
-        monkeypatch.setattr(gpus, "identities", lambda: [gpus.identity(0), "GPU-idle"])
+        monkeypatch.setattr(
+            gpu_assignment, "identities", lambda: [gpu_assignment.identity(0), "GPU-idle"]
+        )
         with pytest.raises(RankError, match=r"ranks 0, 1 on .* compute on the same GPU"):
             own_loop("cuda", Dense(dense_backend="mpi"))
 

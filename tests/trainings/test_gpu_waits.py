@@ -14,16 +14,16 @@ import torch
 from torch import nn
 
 from hpctrain import attach
-from hpctrain.data.held_out import held_out
-from hpctrain.data.image_folder import FileSamples
+from hpctrain.data.eval_loader import held_out
 from hpctrain.data.loader import Loader
+from hpctrain.data.sources.image_folder import FileSamples
 from hpctrain.errors import NonFinite
 from hpctrain.exchange import Dense, Topk
-from hpctrain.trainer import stopwatch
-from hpctrain.trainer.stopwatch import Stopwatch
-from hpctrain.transport.step_message import Sums
+from hpctrain.trainer import step_timer
+from hpctrain.trainer.step_timer import Stopwatch
+from hpctrain.transport.control_message import Sums
 from hpctrain.transport.threads import run_threads
-from hpctrain.transport.threads.baton import RankError
+from hpctrain.transport.threads.scheduler import RankError
 from tests.fake_gpu import FakeStream, OnGpu, one_gpu
 from tests.fake_gpu_nccl import with_nccl
 from tests.trainings.test_gpu import SPARSE, TREE, train
@@ -249,7 +249,7 @@ def test_what_a_gpu_computes_meanwhile_is_no_waiting_for_data(computes_s, waits_
             return 1e3 * (later.at - self.at)
 
     monkeypatch.setattr(torch.cuda, "Event", lambda enable_timing: Event())
-    monkeypatch.setattr(stopwatch.time, "perf_counter", lambda: now["host"])
+    monkeypatch.setattr(step_timer.time, "perf_counter", lambda: now["host"])
     totals = Sums()
     watch = Stopwatch(torch.device("cuda"), totals)
     for _ in range(2):

@@ -1,8 +1,8 @@
-"""Some of the random configurations that benchmarks/random_configurations.py draws."""
+"""Some of the random configurations that benchmarks/correctness/random_configurations.py draws."""
 
 import pytest
 
-from benchmarks.random_configurations import forked
+from benchmarks.correctness.random_configurations import forked
 
 
 @pytest.mark.parametrize("number", [211, 226, 235, 251, 252])

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from hpctrain.runs.checkpoint.manifest import latest
-from hpctrain.runs.export import export_model
+from hpctrain.runs.model_export import export_model
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "docs" / "examples" / "ddp.py"

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
-from hpctrain.analysis.calibrate import calibrate
-from hpctrain.analysis.calibration import CalibrationRequest
+from hpctrain.analysis.critical_batch_result import CalibrationRequest
+from hpctrain.analysis.critical_batch_search import calibrate
 from hpctrain.analysis.diversity import measure_run
 from hpctrain.cli.main import run_command_line
-from hpctrain.config.read import load
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World
+from hpctrain.config.loader import load
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines, losses
 from tests.released.arithmetic import rounds_alike

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.export import export_model
+from hpctrain.runs.model_export import export_model
 from hpctrain.runs.resume_warnings import read_warnings
 from tests.resuming import mlp
 

@@ -1,10 +1,10 @@
-"""A sample of `python -m benchmarks.sixteen_loops`: each loop through one door, on 2 ranks."""
+"""A sample of `python -m benchmarks.correctness.sixteen_loops`: each loop through one door, on 2 ranks."""
 
 from __future__ import annotations
 
 import pytest
 
-from benchmarks.sixteen_loops import DOORS, LOOPS, distance, faults
+from benchmarks.correctness.sixteen_loops import DOORS, LOOPS, distance, faults
 
 SAMPLE = [(loop, list(DOORS)[number % len(DOORS)]) for number, loop in enumerate(LOOPS)]
 

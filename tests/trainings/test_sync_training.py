@@ -12,12 +12,12 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.loop import run_training
-from hpctrain.start import RunOutcome, run_on
-from hpctrain.trainer.build import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.entrypoint import RunOutcome, run_on
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP

@@ -11,11 +11,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hpctrain.config.read import from_mapping
+from hpctrain.config.loader import from_mapping
 from hpctrain.errors import ConfigError
 from hpctrain.runs.checkpoint.restore import pieces_of
-from hpctrain.start import run_on
-from hpctrain.trainer.build import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP, step_losses
 from tests.trained import trained

@@ -14,17 +14,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from hpctrain.analysis.plan.mirror import Mirror
-from hpctrain.analysis.plan.network import Network
-from hpctrain.analysis.plan.replay import TracedStep, replay
-from hpctrain.analysis.plan.trace import CallTrace
+from hpctrain.analysis.plan.communication_trace import CallTrace
+from hpctrain.analysis.plan.cost_model import Network
+from hpctrain.analysis.plan.fake_communicator import Mirror
+from hpctrain.analysis.plan.simulate import TracedStep, replay
 from hpctrain.clock import Clock
-from hpctrain.config.read import Loaded, load
-from hpctrain.config.run import Run
+from hpctrain.config.loader import Loaded, load
+from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.loop import take_step
-from hpctrain.trainer.build import Options, World, open_session
-from hpctrain.trainer.memory import memory_by_part
+from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.memory_report import memory_by_part
 from hpctrain.transport.communicator import Communicator
 
 METHODS = {

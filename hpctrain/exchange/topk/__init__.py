@@ -16,6 +16,6 @@ exchange between them were proposed for GPUs by Shi et al. 2021 (HiTopKComm, arX
 
 from __future__ import annotations
 
-from hpctrain.exchange.table import Auto, Topk
+from hpctrain.exchange.config import Auto, Topk
 
 __all__ = ["Auto", "Topk"]

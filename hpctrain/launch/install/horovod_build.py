@@ -21,8 +21,8 @@ import tarfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from hpctrain.launch.install import cuda_site, mpi_site
-from hpctrain.launch.install.commands import (
+from hpctrain.launch.install import cuda_detection, mpi_detection
+from hpctrain.launch.install.command_runner import (
     Clock,
     Commands,
     SetupError,
@@ -293,7 +293,9 @@ def install_horovod() -> None:
     require_pip()
     env = clean_environment(Path(sys.prefix, "bin"))
     torch, cuda = torch_versions()
-    found = next((p for n in mpi_site.COMPILERS if (p := shutil.which(n, path=env["PATH"]))), None)
+    found = next(
+        (p for n in mpi_detection.COMPILERS if (p := shutil.which(n, path=env["PATH"]))), None
+    )
     if found is None:
         raise SetupError(
             "no mpicxx on PATH, and Horovod is compiled against an MPI. Load the site's MPI\n"
@@ -301,8 +303,8 @@ def install_horovod() -> None:
         )
     mpicxx = Path(found)
     own_mpi = mpicxx.is_relative_to(sys.prefix)
-    mpi = mpi_site.version_of_compiler(mpicxx, env)
-    loaded = mpi_site.version_of_mpi4py(sys.executable, env)
+    mpi = mpi_detection.version_of_compiler(mpicxx, env)
+    loaded = mpi_detection.version_of_mpi4py(sys.executable, env)
     if loaded != mpi:
         raise SetupError(
             f"{mpicxx} builds for {mpi}, but mpi4py here "
@@ -311,7 +313,7 @@ def install_horovod() -> None:
             f"  {sys.executable} -m pip install --no-cache-dir --force-reinstall --no-deps "
             "--no-binary mpi4py mpi4py"
         )
-    memory, gpus = cuda_site.choose(cuda, env)
+    memory, gpus = cuda_detection.choose(cuda, env)
     kept = cache_folder() / wheel_key(torch, memory, mpi, own_mpi, mpicxx, env)
     try:
         kept.parent.mkdir(parents=True, exist_ok=True)

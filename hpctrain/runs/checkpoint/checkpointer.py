@@ -33,11 +33,11 @@ import numpy as np
 from hpctrain.clock import Every
 from hpctrain.errors import HpctrainError, NonFinite, WriteError
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.checkpoint.background import DIVERGED, Jobs
-from hpctrain.runs.checkpoint.durable import NO_ROOM
-from hpctrain.runs.checkpoint.finite import FiniteCheck
+from hpctrain.runs.checkpoint.atomic_io import NO_ROOM
+from hpctrain.runs.checkpoint.background_tasks import DIVERGED, Jobs
+from hpctrain.runs.checkpoint.non_finite_check import FiniteCheck
 from hpctrain.runs.checkpoint.snapshot import Snapshot, SnapshotMemory, write_files
-from hpctrain.runs.table import CheckpointConfig
+from hpctrain.runs.config import CheckpointConfig
 from hpctrain.state import State
 
 log = logging.getLogger(__name__)

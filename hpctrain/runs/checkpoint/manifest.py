@@ -27,10 +27,10 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import DataError, UsageError, require_format
-from hpctrain.runs.checkpoint.durable import reason, sync_folder, write_durably
-from hpctrain.runs.found import nearby
-from hpctrain.runs.small_files import read_small
-from hpctrain.runs.waiting import told
+from hpctrain.runs.bounded_read import read_small
+from hpctrain.runs.checkpoint.atomic_io import reason, sync_folder, write_durably
+from hpctrain.runs.discovery import nearby
+from hpctrain.runs.io_timeout import told
 
 log = logging.getLogger(__name__)
 

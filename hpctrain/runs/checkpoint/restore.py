@@ -11,10 +11,10 @@ from typing import Any
 import torch
 
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.runs.checkpoint.files import Files, read_json
 from hpctrain.runs.checkpoint.manifest import STATE
 from hpctrain.runs.checkpoint.snapshot import decode
-from hpctrain.runs.waiting import told
+from hpctrain.runs.checkpoint.tensor_reader import Files, read_json
+from hpctrain.runs.io_timeout import told
 from hpctrain.state import (
     CONTENT,
     EXTRA,

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
-from hpctrain.runs.checkpoint.durable import sync_file, write_durably
+from hpctrain.runs.checkpoint.atomic_io import sync_file, write_durably
 from hpctrain.runs.checkpoint.manifest import (
     EXTENDED,
     LAID_OUT,

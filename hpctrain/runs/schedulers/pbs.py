@@ -1,4 +1,4 @@
-"""PBS Pro and OpenPBS: commands and answers. Job scripts are written in launch/pbs.py."""
+"""PBS Pro and OpenPBS: commands and answers. Job scripts are written in launch/pbs_script.py."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import BackendError
-from hpctrain.runs.schedulers.ask import LEFT_LIMIT_S, answer, call, glance, submit
-from hpctrain.runs.schedulers.scheduler import Continue, Family, InQueue, Queued, Waiting
+from hpctrain.runs.schedulers.base import Continue, Family, InQueue, Queued, Waiting
+from hpctrain.runs.schedulers.commands import LEFT_LIMIT_S, answer, call, glance, submit
 from hpctrain.units import seconds
 
 _NEVER = "Can Never Run"

@@ -1,4 +1,4 @@
-"""SLURM: its commands and their answers. Its job scripts are written in launch/slurm.py."""
+"""SLURM: its commands and their answers. Its job scripts are written in launch/slurm_script.py."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.runs.schedulers.ask import LEFT_LIMIT_S, answer, call, glance, submit
-from hpctrain.runs.schedulers.scheduler import Continue, Family, InQueue, Queued, Waiting
+from hpctrain.runs.schedulers.base import Continue, Family, InQueue, Queued, Waiting
+from hpctrain.runs.schedulers.commands import LEFT_LIMIT_S, answer, call, glance, submit
 from hpctrain.units import limit_seconds
 
 _NEVER = "waits for ever"

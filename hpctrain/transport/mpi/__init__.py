@@ -19,13 +19,13 @@ import numpy as np
 from hpctrain.errors import EXIT_PROCESS_LOST
 from hpctrain.transport import openmpi_tuning as algorithm
 from hpctrain.transport.abort import AbortGuard
-from hpctrain.transport.caches import keep_caches_private
 from hpctrain.transport.communicator import Ledger
-from hpctrain.transport.launcher import check_launch, launch_from_environment
+from hpctrain.transport.compile_caches import keep_caches_private
+from hpctrain.transport.launcher_env import check_launch, launch_from_environment
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.library import MPI
-from hpctrain.transport.mpi.resources import free_unused
-from hpctrain.transport.node_watch import SILENT_S, NodeWatch
+from hpctrain.transport.mpi.resource_cleanup import free_unused
+from hpctrain.transport.node_heartbeat import SILENT_S, NodeWatch
 from hpctrain.transport.topology import Topology
 from hpctrain.transport.watchdog import silence_all
 

@@ -14,10 +14,7 @@ import numpy as np
 
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Handle, Ledger, ReduceOp
-from hpctrain.transport.mpi.library import MPI
-from hpctrain.transport.mpi.resources import register
-from hpctrain.transport.openmpi_tuning import EAGER_BYTES
-from hpctrain.transport.shared_verbs import (
+from hpctrain.transport.communicator_base import (
     SharedVerbs,
     as_bytes,
     check_buffer,
@@ -25,11 +22,14 @@ from hpctrain.transport.shared_verbs import (
     check_slices,
     timed,
 )
+from hpctrain.transport.mpi.library import MPI
+from hpctrain.transport.mpi.resource_cleanup import register
+from hpctrain.transport.openmpi_tuning import EAGER_BYTES
 from hpctrain.transport.topology import Topology
 
 if TYPE_CHECKING:
     from hpctrain.transport.mpi.mailbox import MpiMailbox
-    from hpctrain.transport.mpi.window import MpiWindow
+    from hpctrain.transport.mpi.shared_window import MpiWindow
 
 _RELAY_TAG, _FIRST_USER_TAG = 0, 1
 _OPS: dict[ReduceOp, MPI.Op] = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}
@@ -224,7 +224,7 @@ class MpiCommunicator(SharedVerbs):
         return MpiCommunicator(comm, self.topology.subset(members), self.ledger, self.algorithm)
 
     def window(self, nbytes: int) -> MpiWindow:
-        from hpctrain.transport.mpi.window import MpiWindow
+        from hpctrain.transport.mpi.shared_window import MpiWindow
 
         return MpiWindow(self, self._comm, nbytes)
 

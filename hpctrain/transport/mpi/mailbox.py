@@ -10,9 +10,9 @@ from collections import deque
 
 import numpy as np
 
+from hpctrain.transport.communicator_base import SharedVerbs, as_bytes, check_buffer, timed
 from hpctrain.transport.mpi.library import MPI
-from hpctrain.transport.mpi.resources import register
-from hpctrain.transport.shared_verbs import SharedVerbs, as_bytes, check_buffer, timed
+from hpctrain.transport.mpi.resource_cleanup import register
 
 _Message = tuple[int, np.ndarray]
 

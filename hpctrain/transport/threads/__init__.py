@@ -15,9 +15,9 @@ from typing import Any, TypeVar
 import torch
 
 from hpctrain.transport.communicator import Communicator, Ledger
-from hpctrain.transport.half_sum import BucketOrder, BucketSum, WireDtype, describe
-from hpctrain.transport.threads.baton import Baton, DeadlockError, RankError
+from hpctrain.transport.half_allreduce import BucketOrder, BucketSum, WireDtype, describe
 from hpctrain.transport.threads.communicator import ThreadCommunicator, ThreadGroup
+from hpctrain.transport.threads.scheduler import Baton, DeadlockError, RankError
 from hpctrain.transport.topology import Topology
 
 __all__ = ["DeadlockError", "RankError", "ThreadCommunicator", "ThreadReducer", "run_threads"]

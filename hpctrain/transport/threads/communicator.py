@@ -12,7 +12,7 @@ import numpy as np
 from hpctrain.errors import BackendError
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Handle, Ledger, Mailbox, ReduceOp, SharedWindow
-from hpctrain.transport.shared_verbs import (
+from hpctrain.transport.communicator_base import (
     SharedVerbs,
     as_bytes,
     check_buffer,
@@ -20,7 +20,7 @@ from hpctrain.transport.shared_verbs import (
     check_slices,
     timed,
 )
-from hpctrain.transport.threads.baton import Baton
+from hpctrain.transport.threads.scheduler import Baton
 from hpctrain.transport.topology import Topology
 
 _RELAY_TAG = -1

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.launch.container import exec_words
-from hpctrain.launch.image import LABEL_MPI, LABEL_MPI_VERSION, labels
+from hpctrain.launch.container_image import LABEL_MPI, LABEL_MPI_VERSION, labels
 from tests.cluster.images.account import as_builder, builder
 from tests.cluster.images.build import Image, image
 

@@ -1,1 +1,0 @@
-"""What `benchmarks.flagship` trains, counts and times."""

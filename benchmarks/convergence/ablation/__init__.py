@@ -1,0 +1,1 @@
+"""What `benchmarks.convergence.flagship` trains, counts and times."""

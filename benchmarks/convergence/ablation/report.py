@@ -1,0 +1,165 @@
+"""What the log says: lines t(B), chosen step sizes, times to the target."""
+
+from __future__ import annotations
+
+import statistics
+from typing import Any
+
+from benchmarks.convergence.ablation.cases import (
+    FIXED,
+    FLAGSHIP,
+    LRS,
+    NETWORK,
+    SEEDS,
+    TARGET,
+    TRAINED,
+    VARIANTS,
+    Case,
+    Line,
+    Log,
+)
+from benchmarks.convergence.ablation.cluster import NEVER, OFTEN
+from benchmarks.machine import describe_machine
+from hpctrain.batch import StepTimes
+
+
+def timed_as(variant: str) -> str:
+    """The variant whose steps were timed: at equal batches, all that differ in the policy alone."""
+    return FLAGSHIP if VARIANTS[variant][:1] == VARIANTS[FIXED][:1] else variant
+
+
+def fitted(log: Log, variant: str) -> StepTimes | None:
+    """t(B) through the smallest and the largest batch timed; None before both are.
+
+    Where the sum takes seconds, a larger batch is hidden behind it, and the line is flat.
+    """
+    by_batch = timed(log, timed_as(variant), NEVER)
+    if len(by_batch) < 2:
+        return None
+    low, high = min(by_batch), max(by_batch)
+    slope = max((by_batch[high] - by_batch[low]) / (high - low), 0.0)
+    fixed_s = by_batch[low] - slope * low
+    rules = Case(variant).loaded().run.sync
+    return StepTimes(fixed_s + (meeting_s(log) / rules[0].every if rules else 0.0), slope)
+
+
+def timed(log: Log, variant: str, every: int) -> dict[int, float]:
+    """Batch -> seconds of a step, with leaders that meet so often."""
+    key = Case(variant).key("shaped") | NETWORK | {"every": every}
+    return {line["batch"]: line["step_s"] for line in log.lines(**key)}
+
+
+def meeting_s(log: Log) -> float:
+    """Seconds of a meeting of leaders: equal for all variants, which have the same parameters."""
+    with_them, without = (timed(log, FLAGSHIP, every) for every in (OFTEN, NEVER))
+    return max((OFTEN * (with_them[b] - without[b]) for b in with_them if b in without), default=0)
+
+
+def told(times: StepTimes | None) -> tuple[str, ...]:
+    """What a policy is told of the times, for the key of a run."""
+    return (f"{times.fixed_s:.3g}", f"{times.per_sample_s:.3g}") if times else ()
+
+
+def counted(log: Log, case: Case) -> Line | None:
+    """A training from the log, told the times that are there now; None where there is none."""
+    adaptive = case.loaded().run.batch.adaptive
+    times = fitted(log, case.variant) if adaptive else None
+    return log.find(case.key("count", *told(times)))
+
+
+def seconds(line: Line, times: StepTimes) -> float:
+    """To the target."""
+    return float(times.fixed_s * line["steps"] + times.per_sample_s * line["samples"])
+
+
+def chosen_lr(log: Log, variant: str) -> float | None:
+    """The step size that arrives first on the first seed; None where none does.
+
+    Before t(B) is known, the one with the fewest steps, which is the same at a fixed batch.
+    """
+    times = fitted(log, variant) or StepTimes(1.0, 0.0)
+    found = {lr: counted(log, Case(variant, lr, SEEDS[0])) for lr in LRS}
+    arrived = {lr: line for lr, line in found.items() if line and line["steps"] is not None}
+    return min(arrived, key=lambda lr: seconds(arrived[lr], times)) if arrived else None
+
+
+def summarise(log: Log) -> dict[str, Any]:
+    """The record: every variant with what is known of it."""
+    variants: dict[str, Any] = {}
+    for variant in VARIANTS:
+        sent = log.lines(what="bytes", variant=variant)
+        by_layout = {f"4 x {line['per_node']}": line["bytes_per_node"] for line in sent}
+        variants[variant] = {"bytes_per_node": by_layout}
+        if variant in TRAINED:
+            variants[variant] |= trained(log, variant)
+    record = {"target": str(TARGET), "network": NETWORK, "variants": variants}
+    for line in log.lines(what="whole", **NETWORK)[-1:]:
+        record["whole"] = {name: line[name] for name in ("lr", "steps", "samples", "seconds")}
+        record["whole"]["batches"] = line["batches"]
+    lines = log.lines(what="shaped", **NETWORK)
+    record["load_average"] = max((line["load_average"] for line in lines), default=None)
+    return record | {"machine": describe_machine()}
+
+
+def trained(log: Log, variant: str) -> dict[str, Any]:
+    """Trainings of one variant with its step size, by seed; seconds where t(B) is known."""
+    lr, times = chosen_lr(log, variant), fitted(log, variant)
+    if lr is None:
+        return {}
+    lines = [line for seed in SEEDS if (line := counted(log, Case(variant, lr, seed)))]
+    found: dict[str, Any] = {
+        "lr": lr,
+        "steps": [line["steps"] for line in lines],
+        "samples": [line["samples"] for line in lines],
+        "batches": [line["batches"] for line in lines],
+    }
+    if times is None:
+        return found
+    found |= {"fixed_s": times.fixed_s, "per_sample_s": times.per_sample_s, "curves": []}
+    for line in lines:
+        points = [(at, samples, accuracy) for at, samples, _, accuracy in line["curve"]]
+        spent = [times.fixed_s * at + times.per_sample_s * samples for at, samples, _ in points]
+        found["curves"].append(
+            [[round(s, 2), accuracy] for s, (*_, accuracy) in zip(spent, points, strict=True)]
+        )
+    arrived = [seconds(line, times) for line in lines if line["steps"] is not None]
+    if len(arrived) == len(lines):
+        found |= {"seconds": arrived, "time_s": statistics.median(arrived)}
+    return found
+
+
+def table(record: dict[str, Any]) -> str:
+    """The record in Markdown."""
+    rows = [
+        "| variant | lr | steps | samples | t(64) | t(256) | time | of flagship "
+        "| MB per step and node, 4 x 1 | 4 x 2 |",
+        "|---|---|---|---|---|---|---|---|---|---|",
+    ]
+    usual = record["variants"][FLAGSHIP].get("time_s")
+    for variant, found in record["variants"].items():
+        cells = [variant, *_arrival(found), *_time(found, usual)]
+        cells += [_mb(found["bytes_per_node"].get(layout)) for layout in ("4 x 1", "4 x 2")]
+        rows.append(f"| {' | '.join(cells)} |")
+    return "\n".join(rows)
+
+
+def _arrival(found: dict[str, Any]) -> list[str]:
+    if "lr" not in found:
+        return ["-"] * 3
+    counts = [[n for n in found[name] if n is not None] for name in ("steps", "samples")]
+    return [f"{found['lr']:g}", *(f"{statistics.median(n):,.0f}" for n in counts)]
+
+
+def _time(found: dict[str, Any], usual: float | None) -> list[str]:
+    if "fixed_s" not in found:
+        return ["-"] * 4
+    steps = [found["fixed_s"] + batch * found["per_sample_s"] for batch in (64, 256)]
+    cells = [f"{1e3 * step_s:.0f} ms" for step_s in steps]
+    if "time_s" not in found:
+        return [*cells, "not reached", "-"]
+    share = f"{found['time_s'] / usual:.2f}" if usual else "-"
+    return [*cells, f"{found['time_s']:.0f} s", share]
+
+
+def _mb(nbytes: int | None) -> str:
+    return "-" if nbytes is None else f"{nbytes / 1e6:.3f}"

@@ -1,0 +1,157 @@
+"""configs/flagship.toml to a target, and the same with each axis switched off, one at a time.
+
+    time = alpha x steps + beta x samples to the target,   t(B) = alpha + beta B
+
+Steps and samples are counted unshaped, with 4 ranks as threads of this process, each a node of its
+own. t(B) is the line through the seconds of a step at two fixed batches on a virtual cluster of 4
+nodes x 1 rank (root; tests/cluster), with its share of a meeting of leaders; the policy `goodput`
+is told it. `whole` repeats one training on the cluster, where the policy measures for itself. The
+step size is chosen for every variant from the same grid, on the first seed. Bytes are those that
+the threads state, also for 4 nodes x 2 ranks.
+
+    python -m benchmarks.convergence.flagship bytes  --log LOG
+    python -m benchmarks.convergence.flagship shaped --log LOG [--shorter 1]
+    python -m benchmarks.convergence.flagship count  --log LOG [--variants NAME ...]
+    python -m benchmarks.convergence.flagship whole  --log LOG
+    python -m benchmarks.convergence.flagship table  --log LOG [--out benchmarks/results/flagship.json]
+
+`count` leaves variants whose batch changes out until `shaped` has been run. Every finished run is a
+line of LOG; those that are there already are skipped.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from benchmarks.convergence.ablation import cluster, report
+from benchmarks.convergence.ablation.cases import (
+    FLAGSHIP,
+    LRS,
+    NETWORK,
+    SEEDS,
+    TRAINED,
+    VARIANTS,
+    Case,
+    Log,
+)
+from benchmarks.convergence.ablation.count import count, count_bytes
+from benchmarks.convergence.peers.target import Target
+from benchmarks.figures import BLUE, RED, bars, panels_of, read_record
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+def bytes_stage(args: argparse.Namespace, log: Log) -> None:
+    """Bytes between nodes, of every variant at both layouts."""
+    for per_node in (1, 2):
+        for variant in VARIANTS if per_node > 1 else TRAINED:
+            key = Case(variant).key("bytes") | {"per_node": per_node}
+            log.once(key, partial(count_bytes, variant, per_node))
+
+
+def shaped(args: argparse.Namespace, log: Log) -> None:
+    """Seconds of a step without a meeting of leaders, and of one with many."""
+    timings = [(batch, cluster.NEVER) for batch in args.batches]
+    with cluster.started() as (up, folder):
+        for variant in args.variants:
+            if report.timed_as(variant) != variant:
+                continue
+            meets = [(args.batches[0], cluster.OFTEN)] if variant == FLAGSHIP else []
+            for batch, every in timings + meets:
+                key = Case(variant).key("shaped") | NETWORK | {"batch": batch, "every": every}
+                time = partial(cluster.time_steps, up, folder, variant, batch, every, args.shorter)
+                log.once(key, time)
+
+
+def count_stage(args: argparse.Namespace, log: Log) -> None:
+    """The grid on the first seed, then the other seeds with its best step size."""
+    for variant in args.variants:
+        times = None
+        if Case(variant).loaded().run.batch.adaptive:
+            times = report.fitted(log, variant)
+            if times is None:
+                print(f"{variant}: its batch goes by times; run shaped first", file=sys.stderr)
+                continue
+        told = report.told(times)
+        cases = [Case(variant, lr, SEEDS[0]) for lr in args.lrs]
+        for case in cases:
+            log.once(case.key("count", *told), partial(count, case, times))
+        lr = report.chosen_lr(log, variant)
+        for seed in args.seeds if lr is not None else ():
+            case = Case(variant, lr or 0.0, seed)
+            log.once(case.key("count", *told), partial(count, case, times))
+
+
+def whole(args: argparse.Namespace, log: Log) -> None:
+    """The flagship on the cluster to the target."""
+    case = Case(FLAGSHIP, report.chosen_lr(log, FLAGSHIP) or LRS[1])
+    with cluster.started() as (up, folder):
+        key = case.key("whole") | NETWORK
+        log.once(key, partial(cluster.train_whole, up, folder, case))
+
+
+def draw(results: Path) -> Figure:
+    """Bytes of a step with each axis switched off; accuracy against seconds where it is known."""
+    record = read_record(results / "flagship.json")
+    variants = record["variants"]
+    curves = {name: found for name, found in variants.items() if found.get("curves")}
+    title = "configs/flagship.toml, and each of its axes switched off"
+    count = 2 if curves else 1
+    figure, panels = panels_of(1, count, (5.5 * count, 2.8), title)
+    panels[0].set_xscale("log")
+    panels[0].set_xlim(0.1, 100.0)
+    sent = {name: [found["bytes_per_node"]["4 x 2"] / 1e6] for name, found in variants.items()}
+    bars(panels[0], sent, "{:.2f}".format)
+    panels[0].set_xlabel("MB that a node sends per step, 4 nodes x 2 ranks")
+    for place, (name, found) in enumerate(curves.items()):
+        for seed, curve in enumerate(found["curves"]):
+            panels[1].plot(
+                *zip(*curve, strict=True),
+                color=BLUE if place == 0 else f"C{place}",
+                linewidth=1.6 if place == 0 else 0.9,
+                label=name if seed == 0 else None,
+            )
+    if curves:
+        target = Target.parse(record["target"]).value
+        panels[1].axhline(target, color=RED, linewidth=0.8)
+        panels[1].set(xscale="log", ylim=(target - 0.1, target + 0.02))
+        panels[1].set_xlabel(
+            f"seconds, links of {record['network']['rate']}, {record['network']['uplink']} between"
+        )
+        panels[1].set_ylabel("held-out accuracy")
+        panels[1].legend(fontsize=7, frameon=False)
+    return figure
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    stages = {"bytes": bytes_stage, "shaped": shaped, "count": count_stage, "whole": whole}
+    parser.add_argument("command", choices=[*stages, "table"])
+    parser.add_argument("--log", type=Path, required=True)
+    parser.add_argument("--variants", nargs="+", choices=TRAINED, default=TRAINED)
+    parser.add_argument("--lrs", nargs="+", type=float, choices=LRS, default=list(LRS))
+    parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=list(SEEDS))
+    parser.add_argument("--batches", nargs="+", type=int, default=[64, 512], help="to be timed")
+    parser.add_argument(
+        "--shorter", type=int, default=1, help="divides the steps of `shaped`, where sums take long"
+    )
+    parser.add_argument("--out", type=Path)
+    args = parser.parse_args()
+    log = Log(args.log)
+    if args.command in stages:
+        stages[args.command](args, log)
+        return
+    record = report.summarise(log)
+    if args.out:
+        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    print(report.table(record))
+
+
+if __name__ == "__main__":
+    main()

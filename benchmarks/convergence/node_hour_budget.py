@@ -1,0 +1,134 @@
+"""Losses of runs with a budget of node-hours, beside the same schedule that knew its end.
+
+    python -m benchmarks.convergence.node_hour_budget [--seeds 10] --out FILE.json
+
+The trainings are real, their clock is simulated: each job has another number of nodes and another
+speed, takes minutes to start, and is killed or told to stop at some hour. The other run of a pair
+takes as many samples in one piece, and its step size falls in the last fifth of them. Digits, a
+perceptron of 32 units, about 1,500 steps.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import numpy as np
+
+from benchmarks.machine import describe_machine
+from hpctrain.batch.controller import Next
+from hpctrain.clock import Clock
+from hpctrain.config.loader import from_mapping
+from hpctrain.runs.node_hours import Meter
+from hpctrain.trainer import stop_request
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import RunOutcome, run_on
+from hpctrain.trainer.node_hour_budget import Budget
+from hpctrain.transport.threads import run_threads
+
+HOUR_S = 3600.0
+BUDGET_H = 200
+TREE: dict[str, Any] = {
+    "data": {"kind": "digits", "prefetch": 0},
+    "model": {"kind": "mlp", "widths": [32]},
+    "batch": {"batch_global": 32},
+    "evaluate": {"every_epochs": 5},
+    "checkpoint": {"every_steps": 20},
+    "record": {"progress": "none"},
+}
+
+
+class Killed(Exception):
+    """The job's nodes are gone."""
+
+
+class Cluster:
+    """Gives a run one job after the other, on a clock of its own."""
+
+    def __init__(self, seed: int) -> None:
+        self._rng = np.random.default_rng(seed)
+        self._sample_s = BUDGET_H * HOUR_S / 32 / 1500
+        self.used_s, self.jobs = 0.0, 0
+
+    def train(self, folder: Path, tree: dict[str, Any]) -> RunOutcome:
+        """Jobs until the run is complete."""
+        while True:
+            self.jobs += 1
+            self._nodes = int(self._rng.integers(1, 17))
+            self._speed = float(np.exp(self._rng.normal(0, 0.15)))
+            self._left_s = self._rng.exponential(60 * HOUR_S)  # in node-seconds
+            self._killed = self._rng.random() < 0.5
+            self.used_s += self._nodes * self._rng.uniform(30, 600)
+            self._began_s = self.used_s
+            with (
+                mock.patch.object(Meter, "used", return_value=self.used_s),
+                mock.patch.object(Budget, "decide", self._step(Budget.decide)),
+                mock.patch.object(stop_request.StopRequest, "poll", self._poll),
+            ):
+                try:
+                    outcome = trained(folder, tree)
+                except Exception as error:
+                    if not isinstance(error.__cause__, Killed):
+                        raise
+                    continue
+            if outcome.complete:
+                return outcome
+
+    def _step(self, decide: Any) -> Any:
+        def step(budget: Budget, following: Next, clock: Clock) -> Any:
+            clock.seconds = (self.used_s - self._began_s) / budget.nodes
+            found = decide(budget, following, clock)
+            took_s = 32 * self._sample_s * self._speed * float(np.exp(self._rng.normal(0, 0.05)))
+            self.used_s, self._left_s = self.used_s + took_s, self._left_s - took_s
+            return found
+
+        return step
+
+    def _poll(self, save_s: float, late: int = 0) -> int:
+        if self._left_s > 0:
+            return stop_request.NONE
+        if self._killed:
+            raise Killed
+        return stop_request.USR1
+
+
+def trained(folder: Path, tree: dict[str, Any]) -> RunOutcome:
+    """One start of a run, on one rank."""
+    loaded, options = from_mapping(TREE | tree), Options(out=folder, resume="auto")
+    return run_threads(1, lambda comm: run_on(World(comm), loaded, options))[0]
+
+
+def pair(seed: int) -> dict[str, Any]:
+    """Both runs of a seed."""
+    lr = {"base": 0.2, "schedule": "wsd", "warmup_epochs": 1.0}
+    cluster = Cluster(seed)
+    with tempfile.TemporaryDirectory() as folder:
+        budget = {"budget": f"{BUDGET_H} node-hours"}
+        run = cluster.train(Path(folder, "budget"), {"seed": seed, "lr": lr, "train": budget})
+        whole = {"samples": run.samples}
+        known = trained(Path(folder, "known"), {"seed": seed, "lr": lr, "train": whole})
+    return {
+        "seed": seed,
+        "jobs": cluster.jobs,
+        "steps": run.step,
+        "used": round(cluster.used_s / BUDGET_H / HOUR_S, 4),
+        "loss": run.results["loss"],
+        "loss_known_end": known.results["loss"],
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=10)
+    parser.add_argument("--out", type=Path, required=True)
+    args = parser.parse_args()
+    runs = [pair(seed) for seed in range(args.seeds)]
+    args.out.write_text(json.dumps({"machine": describe_machine(), "runs": runs}, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,87 @@
+"""PyTorch DistributedDataParallel over Gloo with the hooks that torch brings, as their pages say.
+
+Dense in float32 or float16; PowerSGD; local SGD, which averages parameters in place of gradients.
+
+One bucket with PowerSGD: its chained collectives start in another order on each rank where there
+are more, and Gloo then mixes them up.
+
+Source: T. Vogels, S. P. Karimireddy, M. Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression
+for Distributed Optimization", 2019, arXiv 1905.13727; T. Lin et al., "Don't Use Large Mini-Batches,
+Use Local SGD", 2018, arXiv 1808.07217; the hooks are torch's.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook as local_sgd
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.optim import PostLocalSGDOptimizer
+from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.convergence.peers.workload import Workload, arguments
+
+
+def parallel(
+    model: torch.nn.Module, optimizer: torch.optim.Optimizer, args: argparse.Namespace
+) -> tuple[DistributedDataParallel, torch.optim.Optimizer]:
+    """Collective. The model and its optimizer with the exchange that `args` ask for."""
+    if args.powersgd:
+        dist._DEFAULT_FIRST_BUCKET_BYTES = 1 << 30
+        wrapped = DistributedDataParallel(model, bucket_cap_mb=1024)
+        state = powersgd.PowerSGDState(
+            None, matrix_approximation_rank=args.powersgd, start_powerSGD_iter=args.dense_steps
+        )
+        wrapped.register_comm_hook(state, powersgd.powerSGD_hook)
+        return wrapped, optimizer
+    wrapped = DistributedDataParallel(model, bucket_cap_mb=args.bucket_mib)
+    if args.float16:
+        wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    if args.local_sgd:
+        alone = local_sgd.PostLocalSGDState(
+            None, None, args.dense_steps, post_local_gradient_allreduce=False
+        )
+        wrapped.register_comm_hook(alone, local_sgd.post_localSGD_hook)
+        averager = PeriodicModelAverager(args.local_sgd, warmup_steps=args.dense_steps)
+        optimizer = PostLocalSGDOptimizer(optimizer, averager)
+    return wrapped, optimizer
+
+
+def main() -> None:
+    args = arguments(
+        powersgd={"type": int, "default": 0, "help": "rank of the approximation; 0: dense"},
+        local_sgd={"type": int, "default": 0, "help": "average parameters every so many steps"},
+        dense_steps={"type": int, "default": 10, "help": "before either of them begins"},
+        float16={"action": "store_true", "help": "gradients travel in float16"},
+        bucket_mib={"type": float, "default": None, "help": "by default torch's own, 25"},
+        address={"default": "127.0.0.1", "help": "of the first rank's node"},
+        port={"type": int, "default": 29512},
+    )
+    rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
+    size = int(os.environ["OMPI_COMM_WORLD_SIZE"])
+    where = f"tcp://{args.address}:{args.port}"
+    dist.init_process_group("gloo", init_method=where, rank=rank, world_size=size)
+    work = Workload(args, rank, size)
+    model, optimizer = parallel(work.model, work.optimizer(), args)
+
+    def total(numbers: Tensor) -> Tensor:
+        dist.all_reduce(numbers)
+        return numbers
+
+    for inputs, targets in work.steps(optimizer, total, replicas=args.local_sgd > 0):
+        optimizer.zero_grad()
+        work.loss(model(inputs), targets).backward()
+        work.clip()
+        optimizer.step()
+    dist.barrier()
+    os._exit(0)  # a rank that tears Gloo down may wait for ever for others that are gone
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,247 @@
+"""A whole comparison as a list of runs: which of them the log has, which are missing.
+
+Trainings: each system runs the grid of step sizes with the first seed; while the best one lies at
+an end of what was tried, one twice or half as large is tried too. The other seeds run with the
+best. Dense runs as many seeds again: how much those differ is what the comparison finds where there
+is nothing to find. Timings: each system on each link, in rounds.
+
+So what is missing depends on what was found; a later call goes on from there.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+
+from benchmarks.convergence.peers.job import Job
+from benchmarks.convergence.peers.log import KEYS, Line, Log, key_of
+from benchmarks.convergence.peers.tasks import ALONE_FOR_EVER, DDP_DENSE, MUON, SYSTEMS, TASKS
+from hpctrain.config.loader import from_mapping
+from hpctrain.errors import ConfigError
+
+START_S = 20.0
+"""Of a training's wall time, before its first step; a guess."""
+TIMED_STEPS = {False: 96, True: 32}
+"""Of a timing, by whether each step sends 16 bits an entry or more."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What a comparison consists of."""
+
+    task: str
+    systems: tuple[str, ...]
+    dense: str
+    """The system whose steps and losses all others are compared with."""
+    parameters: int
+    core_s: float
+    """Processor time of a step of all ranks with its share of evaluations, about; for estimates."""
+    lrs: tuple[float, ...] = ()
+    """Just these step sizes; (): the task's grid, and what lies beyond it where the best does."""
+    seeds: tuple[int, ...] = (0, 1, 2, 3, 4)
+    rates: tuple[str, ...] = ("27mbit", "270mbit", "670mbit")
+    rounds: int = 3
+    """Timings of each system on each link."""
+    nodes: int = 4
+    steps: int | None = None
+    """Of a training; None: the task's own."""
+
+
+PLANS = {
+    "gpt-adamw": Plan(
+        task="gpt-adamw",
+        systems=(
+            DDP_DENSE,
+            "DDP float16, small buckets",
+            "DDP float16, buckets of 1 MiB",
+            "DDP PowerSGD-4",
+            "DDP PowerSGD-2, dense for 200 steps",
+            "DDP PowerSGD-4, dense for 200 steps",
+            "DDP local SGD, every 32, dense for 100 steps",
+            "hpctrain dense float32",
+            "hpctrain dense bfloat16",
+            "hpctrain dense bfloat16, buckets of 1 MiB",
+            "hpctrain dense int4",
+            "hpctrain dense int4, buckets of 4 MiB",
+            "hpctrain top-k 1 % of gradients",
+            "hpctrain top-k 1 % of updates",
+            "hpctrain Qsparse 3 %, every 8",
+            "hpctrain DiLoCo, every 32",
+            ALONE_FOR_EVER,
+        ),
+        dense=DDP_DENSE,
+        parameters=3_190_000,
+        core_s=0.6,
+    ),
+    "gpt-small": Plan(
+        task="gpt-small",
+        systems=(
+            DDP_DENSE,
+            "DDP float16, small buckets",
+            "DDP float16, buckets of 1 MiB",
+            "DDP PowerSGD-4, dense for 200 steps",
+            "DDP local SGD, every 32, dense for 100 steps",
+            "hpctrain dense int4",
+            "hpctrain dense int4, buckets of 1 MiB",
+            "hpctrain DiLoCo, every 32",
+            "torchft DiLoCo, every 32",
+            MUON,
+            "hpctrain dense int4, Muon",
+            "hpctrain DiLoCo, every 32, Muon",
+            "hpctrain SlowMo in int4, every 32",
+            "hpctrain SlowMo in int4, every 32, Muon",
+            ALONE_FOR_EVER,
+        ),
+        dense=DDP_DENSE,
+        parameters=810_000,
+        core_s=0.13,
+        steps=2000,
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Run:
+    """One run of a comparison."""
+
+    what: str
+    """steps: a training on this host; shaped: the timing of a step on the virtual cluster."""
+    job: Job
+    rate: str = ""
+    lr_known: bool = True
+    """False: it waits for the best step size, and `job` has the middle one."""
+
+    @property
+    def part(self) -> str:
+        """Of the comparison."""
+        return "timings" if self.what == "shaped" else "trainings"
+
+
+@dataclass
+class Progress:
+    """A plan and what the log has of it."""
+
+    plan: Plan
+    log: Log
+    _lines: dict[tuple[object, ...], Line] = field(init=False)
+    refused: dict[str, str] = field(init=False)
+    """Systems that hpctrain does not have for this task, and what it says."""
+
+    def __post_init__(self) -> None:
+        self._lines = {tuple(line[name] for name in KEYS): line for line in self.log.lines()}
+        reasons = {name: refusal(self.plan.task, name) for name in self.plan.systems}
+        self.refused = {name: reason for name, reason in reasons.items() if reason}
+
+    @property
+    def systems(self) -> list[str]:
+        """Those that can run."""
+        return [name for name in self.plan.systems if name not in self.refused]
+
+    def found(self, run: Run) -> Line | None:
+        """The log's newest line of a run."""
+        if not run.lr_known:
+            return None
+        return self._lines.get(tuple(key_of(run.what, run.job, run.rate).values()))
+
+    def missing(self) -> list[Run]:
+        """Trainings, then timings link by link."""
+        trainings = [run for name in self.systems for run in self.trainings(name)]
+        timings = [run for rate in self.plan.rates for run in self.timings(rate)]
+        return [run for run in trainings + timings if self.found(run) is None]
+
+    def trainings(self, name: str) -> Iterator[Run]:
+        """Those of a system that counts its own steps."""
+        if SYSTEMS[name].steps_of or name == ALONE_FOR_EVER:
+            return
+        tried = self.tried(name)
+        for lr in tried:
+            yield self.training(name, lr, self.plan.seeds[0])
+        known = None not in tried.values()
+        lr = self.best_lr(name) if known else sorted(tried)[len(tried) // 2]
+        assert lr is not None
+        again = self.other_seeds() if name == self.plan.dense else ()
+        for seed in (*self.plan.seeds[1:], *again):
+            yield replace(self.training(name, lr, seed), lr_known=known)
+
+    def other_seeds(self) -> tuple[int, ...]:
+        """As many as the plan's, behind them."""
+        return tuple(seed + max(self.plan.seeds) + 1 for seed in range(len(self.plan.seeds)))
+
+    def training(self, name: str, lr: float, seed: int) -> Run:
+        """One training; a system that is linear in the gradients runs as one rank."""
+        ranks = 1 if SYSTEMS[name].linear else self.plan.nodes
+        return Run("steps", Job(self.plan.task, name, lr, seed, ranks, steps=self.plan.steps))
+
+    def tried(self, name: str) -> dict[float, float | None]:
+        """Last loss by step size, first seed; inf: diverged; None: still to run."""
+        losses = {lr: self._last(name, lr) for lr in self.plan.lrs or TASKS[self.plan.task].lrs}
+        while not self.plan.lrs and None not in losses.values():
+            best = min(losses, key=lambda lr: losses[lr] or math.inf)
+            if min(losses) < best < max(losses):
+                break
+            beyond = best / 2 if best == min(losses) else 2 * best
+            losses[beyond] = self._last(name, beyond)
+        return dict(sorted(losses.items()))
+
+    def best_lr(self, name: str) -> float | None:
+        """Of those that ran so far."""
+        losses = {lr: loss for lr, loss in self.tried(name).items() if loss is not None}
+        return min(losses, key=lambda lr: losses[lr], default=None)
+
+    def _last(self, name: str, lr: float) -> float | None:
+        line = self.found(self.training(name, lr, self.plan.seeds[0]))
+        if line is None:
+            return None
+        return math.inf if line["diverged"] or not line["curve"] else float(line["curve"][-1][1])
+
+    def timings(self, rate: str) -> Iterator[Run]:
+        """Each system once per round, in turns forwards and backwards."""
+        lrs = TASKS[self.plan.task].lrs
+        for turn in range(self.plan.rounds):
+            for name in self.systems[:: 1 if turn % 2 == 0 else -1]:
+                steps = TIMED_STEPS[SYSTEMS[name].wire_bits >= 16]
+                job = Job(self.plan.task, name, lrs[len(lrs) // 2], turn, self.plan.nodes)
+                job = replace(job, steps=steps, evaluate=False, to_target=False)
+                yield Run("shaped", job, rate)
+
+    def wall_s(self, run: Run) -> float:
+        """About how long a run takes: as the last one of its kind, else a guess."""
+        for line in reversed(self._lines.values()):
+            same = line["system"] == run.job.system and line["job"]["steps"] == run.job.steps
+            if same and (line["what"], line["rate"]) == (run.what, run.rate):
+                return float(line["wall_s"])
+        plan = self.plan
+        steps = run.job.steps or TASKS[plan.task].tables["train"]["steps"]
+        step_s = plan.core_s / cores(run)
+        if run.rate:
+            sent = 2 * (plan.nodes - 1) / plan.nodes * plan.parameters
+            step_s += sent * SYSTEMS[run.job.system].wire_bits / bits_per_second(run.rate)
+        return START_S + steps * step_s
+
+    def core_minutes(self, runs: Iterable[Run]) -> float:
+        """Estimate; timings need all cores for themselves."""
+        return sum(self.wall_s(run) * cores(run) for run in runs) / 60.0
+
+
+def cores(run: Run) -> int:
+    """That a run keeps busy here: hpctrain's ranks are threads that take turns."""
+    count = len(os.sched_getaffinity(0))
+    if run.what == "shaped":
+        return count
+    return 1 if SYSTEMS[run.job.system].family == "hpctrain" else min(run.job.ranks, count)
+
+
+def bits_per_second(rate: str) -> float:
+    """Of "27mbit"."""
+    return 1e6 * float(rate.removesuffix("mbit"))
+
+
+def refusal(task: str, name: str) -> str:
+    """Why hpctrain cannot run a system on a task; "" if it can."""
+    try:
+        from_mapping(Job(task, name, 1e-3, 0, 4).tree())
+    except ConfigError as error:
+        return str(error)
+    return ""

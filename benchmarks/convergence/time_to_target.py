@@ -1,0 +1,225 @@
+"""Time to target of whole trainings: hpctrain, Horovod, DDP with PowerSGD, side by side.
+
+    time = steps to target x seconds of a step
+
+Steps to target are counted unshaped on this host, with the same arithmetic: 3 seeds, the same grid
+of learning rates for all systems, the held-out set measured every 25 steps, the target held twice
+in a row. A step's seconds are the median of 200 steps on a virtual cluster (root; tests/cluster);
+of replicas, which meet at few steps, the mean from step 32 on (--steps 224 holds whole rounds).
+`final` compares the last evaluations of trainings of equal length, seed by seed. All systems start
+from the same parameters and take the same samples in the same order.
+
+Unshaped, hpctrain's ranks are threads of one process, and exchanges that are linear are computed by
+one rank with the whole batch (`Task.batch_statistics` and `System.linear` say where that holds).
+
+    python -m benchmarks.convergence.time_to_target steps  --log LOG --task fashion [--systems A B] [--seeds 0]
+    python -m benchmarks.convergence.time_to_target shaped --log LOG --task fashion [--nodes 4 --per-node 1]
+                                               [--rate 100mbit]
+    python -m benchmarks.convergence.time_to_target full   --log LOG --task fashion --systems A --lrs 0.05
+    python -m benchmarks.convergence.time_to_target final  --log LOG --task fashion --systems A --lrs 0.05
+    python -m benchmarks.convergence.time_to_target table  --log LOG [--out FILE.json]
+
+Every finished run is one line of LOG; those that are there already are skipped.
+
+A task without a target (gpt-adamw) is compared at a loss that is chosen afterwards:
+`benchmarks.convergence.peers.plan` says by which runs, `benchmarks.convergence.peers.common_loss` how.
+
+    python -m benchmarks.convergence.time_to_target missing --log LOG --task gpt-adamw
+    python -m benchmarks.convergence.time_to_target rest    --log LOG --task gpt-adamw [--part trainings]
+                                                [--minutes 60] [--at-once 2]
+    python -m benchmarks.convergence.time_to_target compare --log LOG --task gpt-adamw [--loss 1.8]
+
+`rest` runs what is missing, and starts nothing that would last longer than the minutes it has.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import json
+import math
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from benchmarks.convergence.peers import report, sittings
+from benchmarks.convergence.peers.job import Job
+from benchmarks.convergence.peers.log import Log
+from benchmarks.convergence.peers.once import linked_nodes, once
+from benchmarks.convergence.peers.target import Target
+from benchmarks.convergence.peers.tasks import SYSTEMS, TASKS
+from benchmarks.figures import BLUE, RED, panels_of, read_record
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+DEFAULTS = {"systems": list(SYSTEMS), "seeds": [0, 1, 2], "nodes": 4, "rounds": 1}
+
+
+def count_steps(args: argparse.Namespace) -> None:
+    """Unshaped runs to the target, seed by seed."""
+    side_by_side(args, "steps", jobs(args, shaped=False))
+
+
+def count_final(args: argparse.Namespace) -> None:
+    """Unshaped runs of equal length whose step size falls to 0, evaluated at the end."""
+    change: dict[str, Any] = {"evaluate": False, "to_target": False, "schedule": "cosine"}
+    change["steps"] = args.steps or TASKS[args.task].final_steps
+    changed = (dataclasses.replace(job, **change) for job in jobs(args, shaped=False))
+    side_by_side(args, "final", changed)
+
+
+def side_by_side(args: argparse.Namespace, what: str, wanted: Iterable[Job]) -> None:
+    """Unshaped runs, so many at once as the command line says."""
+    log = Log(args.log)
+    with ThreadPoolExecutor(args.at_once) as pool:
+        for done in [pool.submit(once, log, what, job) for job in wanted]:
+            done.result()
+
+
+def time_steps(args: argparse.Namespace) -> None:
+    """Seconds of a step on the virtual cluster; the systems take turns in rounds."""
+    log, task = Log(args.log), TASKS[args.task]
+    middle = task.lrs[len(task.lrs) // 2]
+    with linked_nodes(args.nodes, args.rate) as where:
+        for turn in range(args.rounds):
+            for system in args.systems[:: 1 if turn % 2 == 0 else -1]:
+                ranks = args.nodes * args.per_node
+                steps = args.steps or 200
+                job = Job(args.task, system, middle, turn, ranks, args.per_node, steps)
+                job = dataclasses.replace(job, evaluate=False, to_target=False)
+                once(log, "shaped", job, links=list(map(str, where["cluster"].links)), **where)
+
+
+def train_fully(args: argparse.Namespace) -> None:
+    """Whole trainings on the virtual cluster, evaluations and all."""
+    log = Log(args.log)
+    with linked_nodes(args.nodes, args.rate) as where:
+        for job in jobs(args, shaped=True):
+            once(log, "full", job, **where)
+
+
+def jobs(args: argparse.Namespace, *, shaped: bool) -> Iterator[Job]:
+    """Seed by seed, so that a first answer is there early."""
+    for seed in args.seeds:
+        for lr in args.lrs or TASKS[args.task].lrs:
+            for system in args.systems:
+                defined = SYSTEMS[system]
+                linear = defined.linear and not TASKS[args.task].batch_statistics
+                ranks, per_node = args.nodes * args.per_node, args.per_node
+                if not shaped:
+                    ranks = 1 if linear else ranks
+                    per_node = 1 if linear or defined.flat else per_node
+                if shaped or not defined.steps_of:
+                    yield Job(args.task, system, lr, seed, ranks, per_node, args.steps)
+
+
+def draw(results: Path, record: str = "time_to_target.json") -> Figure:
+    """The target's measure against seconds and against MB sent per node; a line per seed."""
+    groups, drawn = [], []
+    for group in read_record(results / record)["groups"]:
+        systems = group["systems"].items()
+        shown = {n: found for n, found in systems if "curves" in found and "step_s" in found}
+        if group["rate"] and shown:
+            groups.append(group)
+            drawn.append(shown)
+    title = "Whole trainings: steps of the unshaped run x the shaped step"
+    figure, panels = panels_of(len(groups), 2, (10, 3.6 * len(groups)), title, sharey="row")
+    peers = dict.fromkeys(
+        name for g in groups for name in g["systems"] if not name.startswith("hpctrain")
+    )
+    colors = {name: f"C{1 + place % 9}" for place, name in enumerate(peers)}
+    times: dict[str, float] = {}
+    for shown in drawn:
+        for name in shown.keys() - peers.keys():
+            times[name] = min(times.get(name, np.inf), shown[name].get("time_s", np.inf))
+    fastest_first = sorted(times, key=lambda name: (times[name], name))
+    lines = ("-", "--", ":", "-.", (0, (6, 1)), (0, (1, 3)), (0, (4, 1, 1, 1, 1, 1)))
+    styles = dict(zip(fastest_first, lines, strict=False))
+    for number, (group, shown) in enumerate(zip(groups, drawn, strict=True)):
+        row = panels[2 * number : 2 * number + 2]
+        target = Target.parse(group["target"])
+        for name, found in shown.items():
+            for seed, curve in enumerate(found["curves"]):
+                scales = (found["step_s"], found["link_bytes_per_step"] / 1e6)
+                for panel, scale in zip(row, scales, strict=True):
+                    panel.plot(
+                        [point[0] * scale for point in curve],
+                        [point[target.column] for point in curve],
+                        color=colors.get(name, BLUE),
+                        linewidth=0.9 if name in peers else 1.6,
+                        linestyle=styles.get(name, "-"),
+                        label=name if seed == 0 else None,
+                    )
+        for panel, label in zip(row, ("seconds", "MB sent per node"), strict=True):
+            panel.set_xscale("log")
+            panel.set_xlabel(label)
+        if any("time_s" in found for found in shown.values()):
+            for panel in row:
+                panel.axhline(target.value, color=RED, linewidth=0.8)
+            # Where it is decided: the last tenth on the way to the target.
+            ends = (-0.06, 0.02) if target.measure == "accuracy" else (-0.17, 0.5)
+            row[0].set_ylim(target.value + ends[0], target.value + ends[1])
+        row[0].set_ylabel(f"held-out {target.measure}")
+        row[0].set_title(f"{group['task']}, {group['place']}, {group['rate']}")
+        row[1].legend(fontsize=7, frameon=False, loc="lower right")
+    return figure
+
+
+def draw_replicas(results: Path) -> Figure:
+    """The same for replicas that meet now and then."""
+    return draw(results, "replicas.json")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    commands = {
+        "steps": count_steps, "shaped": time_steps, "full": train_fully, "final": count_final,
+        "table": tabulate,
+    }  # fmt: skip
+    of_plans = {
+        "missing": sittings.list_missing, "rest": sittings.run_missing, "compare": sittings.compare,
+    }  # fmt: skip
+    parser.add_argument("command", choices=[*commands, *of_plans])
+    parser.add_argument("--log", type=Path, required=True)
+    parser.add_argument("--task", choices=list(TASKS), default="fashion")
+    parser.add_argument("--systems", nargs="+", metavar="SYSTEM", choices=list(SYSTEMS))
+    parser.add_argument("--seeds", nargs="+", type=int)
+    parser.add_argument("--lrs", nargs="+", type=float, help="by default the task's grid")
+    parser.add_argument("--nodes", type=int)
+    parser.add_argument("--per-node", type=int, default=1, help="ranks on each node")
+    parser.add_argument("--rate", default="100mbit")
+    parser.add_argument("--steps", type=int, help="at most, or in a timing")
+    parser.add_argument("--rounds", type=int)
+    parser.add_argument("--at-once", type=int, default=1, help="unshaped runs side by side")
+    parser.add_argument("--out", type=Path)
+    planned = parser.add_argument_group(
+        "missing, rest and compare; all else as the task's plan says"
+    )
+    planned.add_argument("--rates", nargs="+", metavar="RATE", help='such as "270mbit"')
+    planned.add_argument("--part", choices=["trainings", "timings"], help="by default both")
+    planned.add_argument("--minutes", type=float, default=math.inf, help="to be done by then")
+    planned.add_argument("--loss", type=float, help="by default dense's after 3/4 of its steps")
+    args = parser.parse_args()
+    if args.command in of_plans:
+        of_plans[args.command](args)
+        return
+    for name, value in DEFAULTS.items():
+        if getattr(args, name) is None:
+            setattr(args, name, value)
+    commands[args.command](args)
+
+
+def tabulate(args: argparse.Namespace) -> None:
+    """The tables of all tasks with a target."""
+    record = report.summarise(Log(args.log))
+    if args.out:
+        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    print(report.table(record))
+
+
+if __name__ == "__main__":
+    main()

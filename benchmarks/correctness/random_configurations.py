@@ -1,0 +1,497 @@
+"""Random valid configurations: is a run that was stopped and continued the run that was not?
+
+    python -m benchmarks.correctness.random_configurations [--count 300] [--seed 0] [--only NUMBER]
+                                               [--beside 2] [--out FILE.json]
+
+Every draw combines data, a model (a third with batch normalisation), an optimiser, a schedule, a
+batch policy, an exchange, [[sync]] rules, regularisers and evaluations, on 1 to 4 ranks, which are
+threads on nodes of 1 or 2. It is trained once undisturbed. Then the same is stopped at a random
+step and continued. Parameters, buffers, samples, step sizes, evaluations and all else that the
+record holds, but for times and bytes, must be equal to the last bit. Draws that go by the clock
+(goodput, auto, rules that are asynchronous or count seconds) must end, with finite losses. A run
+that is refused before its first step is changed as the refusal says, and must train then.
+
+Draws that the configuration itself refuses are drawn again. The same numbers give the same draws.
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import contextlib
+import json
+import math
+import multiprocessing
+import random
+import re
+import sys
+import tempfile
+import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import Dataset, TensorDataset
+
+from benchmarks.machine import describe_machine
+from hpctrain.config.loader import from_mapping
+from hpctrain.data.spec import Spec
+from hpctrain.errors import ConfigError
+from hpctrain.loop import run_training
+from hpctrain.trainer import stop_request
+from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.transport.threads import RankError, run_threads
+
+HERE = "benchmarks.correctness.random_configurations"
+Tree = dict[str, Any]
+LIMIT_S = 600.0
+"""A draw that takes longer has failed."""
+
+OF_TIME = re.compile(
+    r"time_s|attempt|.*_s$|bytes_sent_.*|samples_per_s|measure_share|measure_every|retry_share"
+)
+"""Fields of the record that say how long something took, or where it was counted."""
+
+
+def samples(task: str, n: int) -> Dataset[Any]:
+    """n samples: "classes" and "numbers" (8,) -> a class or 2 numbers, "tokens" (6,) -> (6,)."""
+    made = torch.Generator().manual_seed(5)
+    if task == "tokens":
+        tokens = torch.randint(0, 9, (n, 7), generator=made)
+        targets = tokens[:, 1:].clone()
+        targets[torch.rand(n, 6, generator=made) < 0.4] = -100  # rows may have none that counts
+        return TensorDataset(tokens[:, :-1], targets)
+    inputs = torch.randn(n, 8, generator=made)
+    wanted = inputs @ torch.randn(8, 3, generator=made)
+    return TensorDataset(inputs, wanted.argmax(1) if task == "classes" else wanted[:, :2])
+
+
+class Net(nn.Module):
+    """Small, with what is hard to train on several ranks."""
+
+    def __init__(self, spec: Spec, norm: str, dropout: float, spare: str) -> None:
+        super().__init__()
+        width, self.tokens = 12, spec.task == "language"
+        self.first = nn.Embedding(9, width) if self.tokens else nn.Linear(8, width)
+        norms = {"batch": nn.BatchNorm1d, "layer": nn.LayerNorm, "none": nn.Identity}
+        self.norm, self.batch = norms[norm](width), norm == "batch"
+        self.hidden, self.drop = nn.Linear(width, width), nn.Dropout(dropout)
+        self.last = nn.Linear(width, spec.n_outputs)
+        self.spare = nn.Linear(width, width) if spare != "none" else None
+        self.used = spare == "sometimes"
+
+    def forward(self, x: Tensor) -> Tensor:
+        found = self.first(x)
+        turned = self.batch and self.tokens
+        found = self.norm(found.transpose(1, 2)).transpose(1, 2) if turned else self.norm(found)
+        found = found + torch.tanh(self.hidden(self.drop(found)))
+        if self.used and self.spare is not None and self.training and torch.rand(()) < 0.4:
+            found = found + self.spare(found)
+        logits: Tensor = self.last(found)
+        return logits
+
+
+def net(spec: Spec, **args: Any) -> nn.Module:
+    """The model of a configuration."""
+    return Net(spec, **args)
+
+
+def span(outputs: Tensor, targets: Tensor) -> dict[str, float]:
+    """Metrics of one's own."""
+    return {"span": float(outputs.max() - outputs.min()), "count": float(len(targets))}
+
+
+class Draw:
+    """One configuration, as it falls."""
+
+    def __init__(self, seed: int, number: int) -> None:
+        self.chance = random.Random(f"{seed} {number}")
+        self.redrawn = 0
+        while True:
+            self.ranks = self.chance.choice([1, 2, 2, 3, 4, 4])
+            self.per_node = self.chance.choice([1, 2])
+            self.tree = self._tree()
+            try:
+                self.loaded = from_mapping(deepcopy(self.tree))
+                break
+            except ConfigError:
+                self.redrawn += 1
+        # Replicas hear of a stop 16 steps later and more.
+        self.stop_at = self.chance.randint(1, 30 if "sync" in self.tree else 12)
+
+    @property
+    def clocked(self) -> bool:
+        """Whether what happens depends on how long steps take."""
+        tree = self.tree
+        return (
+            tree["batch"].get("kind") == "goodput"
+            or tree["exchange"]["kind"] == "auto"
+            or any(r.get("asynchronous") or r.get("unit") for r in tree.get("sync", []))
+            or any(r["kind"] == "downpour" for r in tree.get("sync", []))
+        )
+
+    def kinds(self) -> dict[str, str]:
+        """What was drawn, by table."""
+        tree = self.tree
+        return {
+            "ranks": str(self.ranks),
+            "data": f"{tree['data']['args']['task']}, {tree['data'].get('partition', 'iid')}",
+            "norm": tree["model"]["args"]["norm"],
+            "optimiser": tree["optimiser"]["kind"]
+            + (" sharded" if tree["optimiser"].get("sharded") else ""),
+            "lr": f"{tree['lr']['kind']}, {tree['lr']['schedule']}",
+            "batch": tree["batch"]["kind"],
+            "exchange": tree["exchange"]["kind"]
+            + (" gradient" if tree["exchange"].get("gives") == "gradient" else ""),
+            "sync": " + ".join(rule["kind"] for rule in tree.get("sync", [])) or "none",
+            "regulariser": " + ".join(r["kind"] for r in tree.get("regulariser", [])) or "none",
+        }
+
+    def _some(self, share: float, **keys: Any) -> Tree:
+        """Each of these keys with that probability, a list giving its value."""
+        pick = self.chance.choice
+        return {k: pick(v) for k, v in keys.items() if self.chance.random() < share}
+
+    def _tree(self) -> Tree:
+        pick, chance = self.chance.choice, self.chance.random
+        task = pick(["classes", "numbers", "tokens"])
+        data: Tree = {
+            "kind": f"{HERE}:samples",
+            "args": {"task": task, "n": self.chance.randint(60, 150)},
+            "ignore_index": -100 if task == "tokens" else None,
+            "n_outputs": {"tokens": 9, "classes": 3}.get(task),
+            "prefetch": pick([0, 1]),
+        }
+        if chance() < 0.3:
+            data |= pick([{"partition": "shard"}, {"partition": "dirichlet", "alpha": 0.8}])
+        tree: Tree = {
+            "seed": self.chance.randrange(1000),
+            "data": {key: value for key, value in data.items() if value is not None},
+            "model": {
+                "kind": f"{HERE}:net",
+                "args": {
+                    "norm": pick(["batch", "layer", "none"]),
+                    "dropout": pick([0.0, 0.2]),
+                    "spare": pick(["none", "none", "never", "sometimes"]),
+                },
+            },
+            "optimiser": self._optimiser(),
+            "batch": self._batch(),
+            "exchange": self._exchange(),
+            "evaluate": self._some(0.5, every_steps=[3, 7, 10], batch=[1, 5, 40], patience=[2, 4])
+            | {"keep_best": pick(["", "loss", "-span"]), "metrics": f"{HERE}:span"}
+            | {"replicas": pick(["never", "end", "always"])},
+            "train": pick([{"epochs": 2}, {"epochs": 2.3}, {"steps": 27}, {"samples": 311}])
+            | self._some(0.3, dtype=["float64"], average=[0.9], recompute=[True]),
+            "checkpoint": self._some(0.3, every_steps=[4, 9]),
+            "record": {"every_steps": 1, "progress": "none"},
+        }
+        tree["lr"] = self._lr()
+        if tree["exchange"].get("gives") == "update":
+            tree["optimiser"] = self._sgd() | self._some(0.3, clip_norm=[0.5])
+        if tree["exchange"].get("scope", "world") != "world" or tree["exchange"]["kind"] == "none":
+            tree["sync"] = [self._rule() for _ in range(pick([1, 1, 1, 2]))]
+            tree["train"] = pick([{"epochs": 9}, {"steps": 75}]) | self._some(
+                0.3, dtype=["float64"], recompute=[True]
+            )
+        if chance() < 0.3:
+            tree["regulariser"] = pick(
+                [
+                    [{"kind": "sam"}],
+                    [{"kind": "sam", "form": "average"}],
+                    [{"kind": "spectral"}],
+                    [{"kind": "wasserstein", "strength": 0.1}],
+                    [{"kind": "noise", "variance": 0.01}],
+                    [{"kind": "sam"}, {"kind": "noise", "variance": 0.01}],
+                ]
+            )
+        return tree
+
+    def _optimiser(self) -> Tree:
+        names = ["Adam", "RMSprop", "Adagrad", "Adadelta", "NAdam", "RAdam", "Adamax", "ASGD"]
+        of_torch = [f"torch.optim:{name}" for name in names]
+        kind = self.chance.choice(["sgd"] * 8 + ["adamw"] * 4 + of_torch)
+        table: Tree = {"kind": kind} | self._some(0.3, clip_norm=[0.5])
+        if ":" in kind:
+            return table | {"args": self._some(0.5, weight_decay=[0.01])}
+        table |= self._some(0.6, weight_decay=[0.01, 0.1]) | self._some(0.2, sharded=[True])
+        table |= self._sgd() if kind == "sgd" else {}
+        return table | self._some(0.15, half_life_batch=[16])
+
+    def _sgd(self) -> Tree:
+        table: Tree = {"kind": "sgd"} | self._some(0.7, momentum=[0.9, 0.5], weight_decay=[0.01])
+        return table | (self._some(0.3, nesterov=[True]) if table.get("momentum") else {})
+
+    def _lr(self) -> Tree:
+        schedule = self.chance.choice(["constant", "cosine", "onecycle", "wsd", "step"])
+        kind = self.chance.choice(["none", "none", "linear", "sqrt", "adascale", "stich"])
+        base = self.chance.choice([0.003, 0.02])
+        table: Tree = {"kind": kind, "schedule": schedule, "base": base}
+        table |= {"milestones": [0.5, 1.2]} if schedule == "step" else {}
+        table |= {"reference_batch": 16} if kind != "none" else {}
+        table |= {"critical_batch": 40} if kind == "stich" else {}
+        return table | self._some(0.3, warmup_epochs=[0.4])
+
+    def _batch(self) -> Tree:
+        kind = self.chance.choice(
+            ["fixed"] * 5 + ["adabatch"] * 2 + ["normtest", "cosine", "divebatch", "goodput"]
+        )
+        table: Tree = {"kind": kind, "batch_global": self.chance.randint(4, 24)}
+        # Noise is measured less often where that takes long, and decisions follow it.
+        table |= {"measure": "on"} | self._some(0.3, micro_batch=[1, 2, 3, 5])
+        if kind != "fixed":
+            table |= {"batch_max": 40} | self._some(0.3, batch_min=[4])
+        table |= {"every_epochs": 0.7, "factor": 1.5} if kind == "adabatch" else {}
+        table |= {"resize_every": 1, "delta": 0.3} if kind == "divebatch" else {}
+        return table | ({"check_every": 4} if kind not in ("fixed", "adabatch") else {})
+
+    def _exchange(self) -> Tree:
+        pick = self.chance.choice
+        others = ["powersgd", "quantise", "delayed", "auto"]
+        kind = pick(["dense"] * 4 + ["topk"] * 5 + ["none"] * 8 + others)
+        table: Tree = {"kind": kind}
+        if kind in ("topk", "auto"):
+            table |= {"dense_below": pick([0, 100]), "density": pick([0.05, 0.2])}
+            table |= {"gives": pick(["update", "gradient"])}
+            table |= self._some(0.3, warmup_steps=[6], masking=[False], hierarchy=[False])
+            table |= self._some(0.3, algorithm=["gather", "owner", "exclusive"], index=["uint32"])
+            table |= self._some(0.3, values=["float32", "bfloat16", "sign"], xi_every=[5])
+        table |= {"start_step": pick([0, 5])} if kind == "powersgd" else {}
+        table |= pick([{"chunk": 32}, {"scheme": "qsgd", "bits": 4}]) if kind == "quantise" else {}
+        table |= {"delay": pick([1, 2])} if kind == "delayed" else {}
+        if kind != "none":
+            table |= self._some(0.2, scope=["node"])
+        return table
+
+    def _rule(self) -> Tree:
+        kind = self.chance.choice(
+            ["average"] * 3 + ["leader", "leader", "elastic", "gossip", "fedaware", "qsparse"]
+            + ["downpour"]
+        )  # fmt: skip
+        table: Tree = {"kind": kind, "every": self.chance.choice([1, 3, 5])}
+        table |= self._some(0.2, momentum=["mix", "reset"], buffers=["own"], scope=["node"])
+        if kind == "average":
+            table |= self._some(0.3, pull=[0.5], weights=["inverse_gradient_norm"])
+            table |= self._some(0.3, outer=[{"kind": "slowmo"}, {"kind": "nesterov"}])
+            table |= self._some(0.1, unit=["total_steps"], adapt=["diversity"])
+        if kind == "leader":
+            table |= self._some(0.3, score=["probe"], drip=[0.01], pull_follows_lr=[True])
+            table |= {"probe_samples": 9} if table.get("score") else {}
+        if kind in ("leader", "elastic"):
+            table |= self._some(0.2, asynchronous=[True])
+        if kind == "gossip":
+            table |= self._some(0.5, graph=["ring", "full"], order=["after"], measure_every=[3])
+        if kind == "qsparse":
+            table |= {"density": 0.2}
+        return table
+
+
+def train(
+    draw: Draw, tree: Tree, out: Path, stop_at: int = 0
+) -> tuple[bool, list[dict[str, Tensor]]]:
+    """Start or continue a run; whether it is complete, and each rank's parameters and buffers."""
+    loaded = from_mapping(deepcopy(tree))
+
+    def body(comm: Any) -> tuple[bool, dict[str, Tensor]]:
+        polls = 0
+
+        def poll(*_: object) -> int:
+            nonlocal polls
+            polls += 1
+            return stop_request.STOP_FILE if polls == stop_at else stop_request.NONE
+
+        with open_session(loaded, World(comm), Options(out=out, resume="auto")) as session:
+            with mock.patch.object(session.keeper.stop, "poll", poll):
+                complete = run_training(session) is None
+            session.journal.close()
+            held = {n: p.tensor.clone() for n, p in session.flat.state().tensors.items()}
+        return complete, held
+
+    nodes = [rank // draw.per_node for rank in range(draw.ranks)]
+    results = run_threads(draw.ranks, body, node_of=nodes, only_waits=True)
+    return results[0][0], [held for _, held in results]
+
+
+def record(run: Path) -> list[tuple[str, int, str]]:
+    """What the steps and evaluations of a run said, but for times: kind, step, the rest."""
+    found = []
+    path = run / "metrics.jsonl"
+    for text in path.read_text().splitlines() if path.exists() else ():
+        line = json.loads(text)
+        if line["kind"] in ("step", "eval"):
+            rest = {k: v for k, v in line.items() if not OF_TIME.fullmatch(k)}
+            found.append((line["kind"], line["step"], json.dumps(rest, sort_keys=True)))
+    return found
+
+
+def differences(whole: Path, parts: Path) -> list[str]:
+    """Where two records differ: the fields of the first lines that do."""
+    first, second = record(whole), record(parts)
+    steps, others = ([line[:2] for line in lines] for lines in (first, second))
+    if steps != others:
+        more, less = ([s for s in a if s not in b] for a, b in ((steps, others), (others, steps)))
+        return [f"lines that only the undisturbed run has: {more}, only the other: {less}"]
+    for one, other in zip(first, second, strict=True):
+        if one != other:
+            a, b = json.loads(one[2]), json.loads(other[2])
+            return [f"{one[0]} {one[1]}: {k} {a[k]} != {b[k]}" for k in a if a[k] != b[k]]
+    return []
+
+
+def remedied(tree: Tree, refusal: str) -> Tree | None:
+    """The configuration as a refusal says it can run; None: it names no way that is known here."""
+    changed = deepcopy(tree)
+    more = r"batch\.(batch_global|batch_min|micro_batch) = .*?set it to (\d+) or more"
+    if found := re.search(more, refusal):
+        changed["batch"][found[1]] = int(found[2])
+        changed["batch"]["batch_global"] = max(changed["batch"]["batch_global"], int(found[2]))
+    elif re.search(r'data\.partition .*(set data\.partition =|use .* or) "iid"', refusal):
+        changed["data"].pop("alpha", None)
+        changed["data"]["partition"] = "iid"
+    elif found := re.search(r'set (batch\.measure|train\.dtype) = "(\w+)"', refusal):
+        table, _, key = found[1].partition(".")
+        changed[table][key] = found[2]
+        if 'another lr.kind than "adascale"' in refusal and changed["lr"]["kind"] == "adascale":
+            changed["lr"]["kind"] = "linear"
+    elif "widen the last one's scope" in refusal or "Use a wider scope" in refusal:
+        changed["sync"][-1]["scope"] = "world"
+    else:
+        return None
+    return changed
+
+
+def one(draw: Draw, folder: Path) -> dict[str, Any]:
+    """Train a draw, undisturbed and disturbed; what was found."""
+    tree = draw.tree
+    for refusals in range(4):
+        try:
+            complete, whole = train(draw, tree, folder / f"whole-{refusals}")
+            break
+        except RankError as error:
+            cause = error.__cause__
+            begun = any(map(record, folder.glob("whole-*")))
+            if begun or not isinstance(cause, ConfigError):
+                raise
+            changed = remedied(tree, str(cause))
+            if changed is None or changed == tree:
+                return {"found": "refused without a remedy that works", "said": str(cause)}
+            tree = changed
+    else:
+        return {"found": "refused again and again"}
+    after = {"refusals": refusals} if refusals else {}
+    losses = [json.loads(rest)["loss"] for *_, rest in record(folder / f"whole-{refusals}")]
+    if not complete or not all(math.isfinite(loss or 0.0) for loss in losses):
+        return after | {"found": "no finite end"}
+    first, parts = train(draw, tree, folder / "parts", draw.stop_at)
+    if not first:
+        complete, parts = train(draw, tree, folder / "parts")
+    if not complete:
+        return after | {"found": "not complete after a stop"}
+    if draw.clocked:
+        return after | {"found": "ended"}
+    for rank, (a, b) in enumerate(zip(whole, parts, strict=True)):
+        unequal = [n for n in a if not torch.equal(a[n].nan_to_num(7.7), b[n].nan_to_num(7.7))]
+        if unequal:
+            return after | {"found": "other parameters", "said": f"rank {rank}: {unequal}"}
+    said = differences(folder / f"whole-{refusals}", folder / "parts")
+    if said:
+        return after | {"found": "another record", "said": "; ".join(said)[:2000]}
+    return after | {"found": "equal" if not first else "equal, over before the stop"}
+
+
+def alone(seed: int, number: int, answers: Any) -> None:
+    """In a process of its own: one draw."""
+    torch.set_num_threads(1)
+    began_s = time.monotonic()
+    draw = Draw(seed, number)
+    with (
+        tempfile.TemporaryDirectory(prefix="configuration.") as name,
+        (Path(name) / "said").open("w") as said,
+        contextlib.redirect_stdout(said),
+        contextlib.redirect_stderr(said),
+    ):
+        try:
+            result = one(draw, Path(name))
+        except Exception as error:
+            root = error.__cause__ or error
+            where = "".join(traceback.format_exception(root)[-3:])
+            result = {"found": f"error: {type(root).__name__}", "said": where[-3000:]}
+    seconds = round(time.monotonic() - began_s, 2)
+    good = result["found"].startswith(("equal", "ended"))
+    shown: Tree = {} if good else {"tree": draw.tree, "stop_at": draw.stop_at}
+    answers.send(
+        {"number": number, "good": good, "redrawn": draw.redrawn, "seconds": seconds}
+        | {"kinds": draw.kinds()}
+        | result
+        | shown
+    )
+
+
+def forked(seed: int, number: int) -> dict[str, Any]:
+    """The same, in a fork of this process, which has loaded everything."""
+    context = multiprocessing.get_context("fork")
+    here, there = context.Pipe(duplex=False)
+    child = context.Process(target=alone, args=(seed, number, there))
+    child.start()
+    there.close()
+    result: dict[str, Any] = {"number": number, "good": False, "found": "no answer", "kinds": {}}
+    try:
+        if here.poll(LIMIT_S):
+            result = here.recv()
+    except EOFError:
+        result["found"] = "the process died"
+    if child.is_alive():
+        child.join(5.0)
+        child.kill()
+    return result
+
+
+def table(results: list[dict[str, Any]]) -> str:
+    """What was drawn and what was found."""
+    found = collections.Counter(result["found"] for result in results)
+    refused = sum(bool(result.get("refusals")) for result in results)
+    lines = [f"{len(results)} configurations", ""]
+    lines += [f"{count:5}  {what}" for what, count in found.most_common()]
+    lines += [f"{refused:5}  of them refused at first, and then trained as the refusal said", ""]
+    for name in results[0]["kinds"]:
+        kinds = collections.Counter(result["kinds"].get(name) for result in results)
+        lines.append(f"{name:12} " + ", ".join(f"{kind} {n}" for kind, n in kinds.most_common(14)))
+    return "\n".join(lines)
+
+
+def main() -> None:
+    """Draw, train, compare, and keep the record."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--count", type=int, default=300)
+    parser.add_argument("--first", type=int, default=0, help="number of the first draw")
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--beside", type=int, default=2, help="how many at a time")
+    parser.add_argument("--only", type=int, help="this draw alone; its configuration is shown")
+    parser.add_argument("--out", type=Path, help="JSON file for the record")
+    args = parser.parse_args()
+    if args.only is not None:
+        print(json.dumps(Draw(args.seed, args.only).tree, indent=1))
+        print(json.dumps(forked(args.seed, args.only), indent=1))
+        return
+    results = []
+    with ThreadPoolExecutor(args.beside) as pool:
+        numbers = range(args.first, args.first + args.count)
+        for result in pool.map(lambda number: forked(args.seed, number), numbers):
+            results.append(result)
+            if not result["good"]:
+                said = f"{result['found']}: {result.get('said', '')}"
+                print(f"draw {result['number']}: {said}", flush=True)
+    print(table(results))
+    if args.out:
+        record = {"machine": describe_machine(), "seed": args.seed, "results": results}
+        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    sys.exit(any(not result["good"] for result in results))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,231 @@
+"""Two jobs on one run folder: does exactly one train, and does a successor always go on?
+
+    python -m benchmarks.faults.run_lock pairs [--nodes 1] [--count 20] [--beside 5] [--out FILE.json]
+    python -m benchmarks.faults.run_lock kills [--count 20] [--beside 5] [--late 5] [--out FILE.json]
+
+`pairs` starts two jobs within 0 to 5 s on one folder, on this machine or, with `--nodes 2`, on two
+virtual nodes (root), whose processes do not see each other. `kills` ends a job on one virtual node
+by SIGKILL and starts its successor at once on the other. Every job trains for at least 15 s, of
+which it computes little; `--beside` pairs run at a time, on folders of their own. With `--late`
+virtual nodes see each other's files only so many seconds later (tests/cluster/late_files.py).
+Results are added to those in FILE.json.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import math
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from benchmarks.machine import describe_machine
+from hpctrain.data.spec import Spec
+from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE
+from hpctrain.runs.metrics.jsonl import read
+from hpctrain.runs.status import read_status
+from tests.cluster.cluster import Cluster
+
+ROOT = Path(__file__).resolve().parents[2]
+STEP_S, STEPS = 0.05, 320
+LATEST_START_S = 5.0
+LIMIT_S = 240.0
+CONFIG = f"""
+data = {{kind = "synthetic", outputs = 10, n_train = 1024, n_test = 64}}
+model = {{kind = "benchmarks.faults.run_lock:sleeping"}}
+lr = {{base = 0.05}}
+batch = {{batch_global = 16}}
+train = {{steps = {STEPS}, threads = 1, device = "cpu"}}
+evaluate = {{every_epochs = 0}}
+checkpoint = {{every_steps = 40}}
+record = {{every_steps = 1, progress = "none"}}
+"""
+
+Start = Callable[[int, list[str], Mapping[str, str], Path], "subprocess.Popen[str]"]
+"""Starts a command on a node, numbered from 0, with more variables and a file for its output."""
+
+
+class Sleeping(nn.Module):
+    """A small linear model that takes its time."""
+
+    def __init__(self, spec: Spec) -> None:
+        super().__init__()
+        self.layer = nn.Linear(math.prod(spec.input_shape), spec.n_outputs)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.training:
+            time.sleep(STEP_S)
+        outputs: Tensor = self.layer(inputs.flatten(1))
+        return outputs
+
+
+def sleeping(spec: Spec) -> nn.Module:
+    """The model of this benchmark."""
+    return Sleeping(spec)
+
+
+class Place:
+    """A folder with a run, and jobs on it.
+
+    Args:
+        folder: Holds the run, the configuration and what the jobs say.
+        start: Starts a command.
+    """
+
+    def __init__(self, folder: Path, start: Start) -> None:
+        self.run = folder / "run"
+        self._folder = folder
+        self._start = start
+        folder.mkdir()
+        (folder / "job.toml").write_text(CONFIG)
+
+    def job(self, node: int, name: str, **variables: str) -> subprocess.Popen[str]:
+        """Start a job that trains or goes on training."""
+        words = [sys.executable, "-m", "hpctrain", "train", str(self._folder / "job.toml")]
+        words += ["--out", str(self.run), "--resume", "auto"]
+        environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), **variables}
+        return self._start(node, words, environment, self._folder / f"{name}.txt")
+
+    def said(self, name: str) -> str:
+        """The last lines of a job."""
+        return (self._folder / f"{name}.txt").read_text()[-1000:]
+
+    def steps(self) -> list[tuple[int, int]]:
+        """Attempt and step of every recorded step."""
+        with contextlib.suppress(FileNotFoundError):
+            lines = read(self.run / "metrics.jsonl")
+            return [(line["attempt"], line["step"]) for line in lines if line["kind"] == "step"]
+        return []
+
+    def whole(self) -> bool:
+        """Whether the run is complete and has every step once."""
+        status = read_status(self.run)
+        in_order = [step for _, step in self.steps()] == list(range(1, STEPS + 1))
+        return status is not None and status.state == "complete" and in_order
+
+
+def pair(place: Place, nodes: int, delay_s: float) -> dict[str, Any]:
+    """Two jobs on one folder, the second `delay_s` after the first. Exactly one may train."""
+    first = place.job(0, "first")
+    time.sleep(delay_s)
+    second = place.job(nodes - 1, "second")
+    codes = [first.wait(LIMIT_S), second.wait(LIMIT_S)]
+    attempts = len({attempt for attempt, _ in place.steps()})
+    good = sorted(codes) == [EXIT_COMPLETE, EXIT_USAGE] and attempts == 1 and place.whole()
+    said = {} if good else {name: place.said(name) for name in ("first", "second")}
+    return {"delay_s": delay_s, "codes": codes, "attempts": attempts, "good": good, **said}
+
+
+def kill(place: Place, after_s: float) -> dict[str, Any]:
+    """A job killed `after_s` after its first step, and its successor on the other node."""
+    first = place.job(0, "first", SLURM_JOB_ID="1")
+    until = time.monotonic() + LIMIT_S
+    while not place.steps() and first.poll() is None and time.monotonic() < until:
+        time.sleep(0.1)
+    time.sleep(after_s)
+    first.kill()
+    first.wait()
+    taken = len(place.steps())
+    began_s = time.monotonic()
+    second = place.job(1, "second", SLURM_JOB_ID="2", HPCTRAIN_SUCCEEDS="1")
+    while not any(attempt == 2 for attempt, _ in place.steps()) and second.poll() is None:
+        time.sleep(0.1)
+    goes_on_s = time.monotonic() - began_s
+    code = second.wait(LIMIT_S)
+    good = code == EXIT_COMPLETE and place.whole()
+    said = {} if good else {"second": place.said("second")}
+    return {"killed_at": taken, "goes_on_s": goes_on_s, "code": code, "good": good, **said}
+
+
+def here(
+    node: int, words: list[str], environment: Mapping[str, str], output: Path
+) -> subprocess.Popen[str]:
+    """Start a command on this machine."""
+    with output.open("w") as stream:
+        return subprocess.Popen(
+            words,
+            cwd=ROOT,
+            env=os.environ | environment,
+            stdout=stream,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+
+def on(cluster: Cluster) -> Start:
+    """Starts commands on the nodes of a virtual cluster."""
+
+    def start(
+        node: int, words: list[str], environment: Mapping[str, str], output: Path
+    ) -> subprocess.Popen[str]:
+        with output.open("w") as stream:
+            variables = [f"{name}={value}" for name, value in environment.items()]
+            return cluster.start(
+                ["env", *variables, *words],
+                node=cluster.plan.names[node],
+                stdout=stream,
+                stderr=subprocess.STDOUT,
+            )
+
+    return start
+
+
+def main() -> None:
+    """Run the trials and add them to the record."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("what", choices=["pairs", "kills"])
+    parser.add_argument("--nodes", type=int, default=1, choices=[1, 2], help="of pairs")
+    parser.add_argument("--count", type=int, default=20)
+    parser.add_argument("--beside", type=int, default=5, help="how many run at a time")
+    parser.add_argument("--late", type=float, default=0.0, help="seconds, on two nodes")
+    parser.add_argument("--out", type=Path, help="JSON file that the trials are added to")
+    args = parser.parse_args()
+    nodes = 2 if args.what == "kills" else args.nodes
+    if args.late and nodes == 1:
+        parser.error("--late: one node sees its own files at once; add --nodes 2")
+    name = "kills" if args.what == "kills" else f"pairs on {nodes} node(s)"
+    name += f", files {args.late:g} s late" if args.late else ""
+    record = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
+    trials = record.setdefault(name, [])
+    chance = random.Random(len(trials))
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        start: Start = here
+        if nodes > 1:
+            up = Cluster.up(nodes, "none", shared=[folder], measure=False)
+            start = on(stack.enter_context(up))
+            if args.late:
+                from tests.cluster import late_files  # needs libfuse
+
+                stack.enter_context(late_files.mounted(up, folder, args.late, flush_s=0.1))
+
+        def trial(number: int) -> dict[str, Any]:
+            place = Place(folder / str(number), start)
+            if args.what == "kills":
+                return kill(place, chance.uniform(0.0, 10.0))
+            return pair(place, nodes, LATEST_START_S * number / max(args.count - 1, 1))
+
+        with ThreadPoolExecutor(args.beside) as pool:
+            for result in pool.map(trial, range(args.count)):
+                trials.append(result)
+                print(json.dumps(result), flush=True)
+    good = sum(one["good"] for one in trials)
+    print(f"{name}: {good} of {len(trials)} as they should be")
+    if args.out:
+        record["machine"] = describe_machine()
+        args.out.write_text(json.dumps(record, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()

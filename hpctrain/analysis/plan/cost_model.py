@@ -1,0 +1,187 @@
+"""What a call costs, from the latency and bandwidth of two links: inside a node and between nodes.
+
+With P ranks, latency a, bandwidth b and n bytes, as given to the call:
+
+    sum           from 1 MiB:  2 (P - 1) a + 2 (P - 1) / P n / b       ring
+                  below:       log2(P) (a + n / b)                     each with its partner
+    scatter       (P - 1) a + (P - 1) / P n / b
+    gather        a + (P - 1) (a / 4 + n / b)
+    each to each  a + (P - 1) a / 4 + what leaves a node / b
+    broadcast     (nodes - 1) a + n / b                                a chain, in segments
+    message       a + n / b
+    barrier       log2(P) a
+
+A call over several nodes goes at the pace of the link between them. Where several groups have ranks
+on a node, such as one for each place, they share its link. Source of the ring and of the partners:
+Thakur, Rabenseifner, Gropp 2005, "Optimization of Collective Communication Operations in MPICH". A
+quarter of a latency for each further message is an estimate; it matters from hundreds of ranks on.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import ceil, log2
+from pathlib import Path
+from typing import Any
+
+from hpctrain.analysis.plan.communication_trace import Call
+from hpctrain.doctor.network_bandwidth import Measured
+from hpctrain.errors import UsageError
+from hpctrain.runs.bounded_read import RefusedFile, read_small
+
+RING_FROM_BYTES = 1 << 20
+_PER_MESSAGE = 0.25
+_TCP_LATENCY_S = 30e-6
+_UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
+
+
+@dataclass(frozen=True)
+class Link:
+    """Between two ranks."""
+
+    latency_s: float
+    bytes_per_s: float
+
+
+@dataclass(frozen=True)
+class Cost:
+    """Of one call."""
+
+    seconds: float
+    link_s: float
+    """Of these, how long the link is busy: other calls wait for that."""
+    node_bytes: float
+    """What leaves each node, on average; of sums what a ring sends, as the record of a run says."""
+
+
+@dataclass(frozen=True)
+class Network:
+    """Both links, and what is known of them."""
+
+    inside: Link
+    between: Link | None
+    """None: nothing is known of it."""
+    nodes: int = 1
+    """On how many nodes it was measured; 0: it was given, not measured."""
+
+    def cost(self, call: Call) -> Cost:
+        """Local, pure."""
+        groups = call.groups
+        size, nodes = groups.size, groups.nodes
+        if size == 1:
+            return Cost(0.0, 0.0, 0.0)
+        link = self.inside if nodes == 1 else self.between
+        assert link is not None
+        latency_s, n = link.latency_s, float(call.nbytes)
+        partners = ceil(log2(size))
+        beside = size // nodes  # ranks of the group on each node
+        ring = 2 * (size - 1) / size * n
+        if call.verb == "sum" and n >= RING_FROM_BYTES:
+            waits_s, sent = 2 * (size - 1) * latency_s, ring
+        elif call.verb == "sum":
+            waits_s, sent = partners * latency_s, partners * n
+        elif call.verb == "scatter":
+            waits_s, sent = (size - 1) * latency_s, (size - 1) / size * n
+        elif call.verb == "gather":
+            waits_s, sent = (1 + (size - 1) * _PER_MESSAGE) * latency_s, (size - 1) * n
+        elif call.verb == "each to each":
+            waits_s = (1 + (size - 1) * _PER_MESSAGE) * latency_s
+            sent = (size - 1) * n if nodes == 1 else beside * (size - beside) * n
+        elif call.verb == "barrier":
+            waits_s, sent = partners * latency_s, 0.0
+        else:
+            waits_s, sent = max(nodes - 1, 1) * latency_s, n
+        if nodes == 1:
+            return Cost(waits_s + sent / link.bytes_per_s, sent / link.bytes_per_s, 0.0)
+        link_s = groups.abreast * sent / link.bytes_per_s
+        counted = ring if call.verb == "sum" else sent
+        if call.verb == "broadcast":  # the last of the chain passes nothing on
+            counted *= (nodes - 1) / nodes
+        return Cost(waits_s + link_s, link_s, groups.abreast * counted)
+
+
+def from_measured(measured: Sequence[Measured], nodes: int) -> Network:
+    """The links behind sums that `doctor` timed. Local, pure.
+
+    Args:
+        measured: Of scopes "node" and "cross"; the slowest group of each counts.
+        nodes: On how many.
+    """
+    links = {}
+    for scope in ("node", "cross"):
+        here = [one for one in measured if one.scope == scope]
+        if here:
+            seconds = {
+                n: max(one.seconds for one in here if one.n_bytes == n)
+                for n in sorted({one.n_bytes for one in here})
+            }
+            links[scope] = _fit(here[0].size, seconds)
+    return Network(links.get("node", _memory()), links.get("cross"), nodes)
+
+
+def read_doctor(path: Path) -> Network:
+    """From what `hpctrain doctor --json` printed. Local.
+
+    Raises:
+        UsageError: it is something else, or was started on one rank.
+    """
+    try:
+        report = json.loads(read_small(path, pipe=True))
+        values: Mapping[str, Any] = {f["check"]: f["values"] for f in report["findings"]}
+        nodes = int(report["nodes"])
+        measured = []
+        for scope in ("node", "cross"):
+            found = values.get(f"allreduce_{scope}", {"seconds": {}})
+            for n_bytes, seconds in found["seconds"].items():
+                measured.append(
+                    Measured(scope, "", int(found["ranks"]), int(n_bytes), float(seconds), "", {})
+                )
+        if measured:
+            return from_measured(measured, nodes)
+    except RefusedFile:
+        raise
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
+        raise UsageError(
+            f"{path}: not what `mpirun -n 4 hpctrain doctor --json` prints ({error})"
+        ) from None
+    raise UsageError(
+        f"{path}: this report measured no network; start doctor on several ranks, best of two "
+        "nodes: mpirun -n 2 --map-by ppr:1:node hpctrain doctor --json"
+    )
+
+
+def parse_link(text: str) -> Network:
+    """`25gbit`, with the latency of TCP, or `25gbit,2us`. Local, pure.
+
+    Raises:
+        UsageError: it is neither.
+    """
+    rate, _, latency = text.lower().replace(" ", "").partition(",")
+    unit = next((name for name in _UNITS if rate.endswith(name)), "")
+    try:
+        bytes_per_s = float(rate.removesuffix(unit)) * _UNITS[unit] / 8
+        latency_s = float(latency.removesuffix("us")) * 1e-6 if latency else _TCP_LATENCY_S
+        good = bytes_per_s > 0 and latency_s >= 0 and (not latency or latency.endswith("us"))
+    except (ValueError, KeyError):
+        good = False
+    if not good:
+        raise UsageError(f"--link {text}: give a rate, as in 25gbit, or with a latency: 25gbit,2us")
+    return Network(_memory(), Link(latency_s, bytes_per_s), 0)
+
+
+def _memory() -> Link:
+    """Between ranks of a node, where it was not measured."""
+    return Link(1e-6, 5e9)
+
+
+def _fit(size: int, seconds: Mapping[int, float]) -> Link:
+    """From the times of one small sum and two large ones."""
+    small, middle, large = sorted(seconds)
+    latency_s = seconds[small] / ceil(log2(size))
+    sent = 2 * (size - 1) / size * (large - middle)
+    more_s = seconds[large] - seconds[middle]
+    if more_s <= 0:  # noise on a very fast link
+        sent, more_s = 2 * (size - 1) / size * large, seconds[large]
+    return Link(latency_s, sent / more_s)

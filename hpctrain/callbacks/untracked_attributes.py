@@ -1,0 +1,269 @@
+"""Plain attributes that training changes in modules and callbacks, and no `state_dict()` holds.
+
+A library's loop leaves the script no local variables, so counters, annealed values and running sums
+live in attributes. Only those that training has changed are saved: settings belong to the script.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass
+from types import MethodType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.utils.data import Dataset
+
+from hpctrain import torch_compat
+from hpctrain.models import stateful_objects
+from hpctrain.models.checksum import checksums
+
+_SCALARS = (type(None), bool, int, float, str)
+_CONTAINERS = (list, tuple, set, dict, OrderedDict, deque)
+_MAX_ENTRIES = 10_000
+_MAX_BYTES = 16 << 20
+_MAX_SUBMODULE_BYTES = 64 << 10
+"""Larger tensors in a submodule's attributes are caches or activations."""
+_MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
+_UNSAVABLE = float("inf")
+_STATE = ".state"
+"""Ends the name under which an attribute's object has its state saved."""
+
+
+@dataclass
+class _Holder:
+    """An object whose attributes are watched."""
+
+    value: Any
+    ignored: Collection[str]
+    max_bytes: int
+    remedy: str | None
+    stateful: Collection[str] = ()
+    """Attributes that hold an object with a known state, such as a generator or a scheduler."""
+
+    def attributes(self) -> dict[str, Any]:
+        # Under DDP, Lightning assigns the module's own `forward` to it at every step.
+        found = {
+            name: value
+            for name, value in vars(self.value).items()
+            if not (isinstance(value, MethodType) and value.__self__ is self.value)
+        }
+        if isinstance(self.value, nn.Module):
+            buffers, transient = (
+                torch_compat.buffer_dict(self.value),
+                torch_compat.non_persistent_buffers(self.value),
+            )
+            found |= {name: buffers[name] for name in transient if name in buffers}
+        for name in found.keys() & self.stateful:
+            if _has_state(found[name]):
+                found[name + _STATE] = stateful_objects.state_of(found.pop(name))
+        if not self.max_bytes:
+            found = {n: v for n, v in found.items() if type(v) in _SCALARS and n[0] != "_"}
+        return {name: value for name, value in found.items() if name not in self.ignored}
+
+
+class ChangedAttributes:
+    """Saves the attributes that differ from when their object was added. Every method is local.
+
+    An object's attributes are saved all or none, so that a flag never returns without the cache or
+    the file handle that it stands for.
+
+    Args:
+        model: Its submodules are watched. The caller adds the model itself.
+        warn: Takes a category and a text, as `ResumeWarnings.warn`.
+    """
+
+    def __init__(self, model: nn.Module, warn: Callable[[str, str], None]) -> None:
+        self._model, self._warn = model, warn
+        self._holders: dict[str, _Holder] = {}
+        self._initial: dict[str, dict[str, tuple[Any, Any]]] = {}
+        """Each attribute's signature, and its value, which keeps the ids in the signature taken."""
+        for path, module in model.named_modules():
+            if path and not _is_metric(module):
+                of_torch = type(module).__module__.startswith("torch.")
+                limit = 0 if of_torch else _MAX_SUBMODULE_BYTES
+                self._watch(f"model.{path}", _Holder(module, _MODULE_INTERNALS, limit, None))
+
+    def add(self, name: str, value: Any, remedy: str | None, ignored: Collection[str] = ()) -> None:
+        """Watch an object, and the helper objects from the same package that it holds.
+
+        Args:
+            name: Identifies the object in checkpoints and warnings.
+            value: The object.
+            remedy: What the warning advises if an attribute cannot be saved; None for no warning.
+            ignored: Attributes that belong to the library.
+        """
+        holder = _Holder(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
+        holder.stateful = [key for key, held in holder.attributes().items() if _has_state(held)]
+        self._watch(name, holder)
+        for attribute, held in holder.attributes().items():
+            is_helper = _package(held) == _package(value) and hasattr(held, "__dict__")
+            if is_helper and not isinstance(held, (nn.Module, Dataset)):
+                self._watch(f"{name}.{attribute}", _Holder(held, (), _MAX_BYTES, remedy))
+
+    def add_settings(self, name: str, value: Any) -> None:
+        """Watch only the public numbers, flags and strings of an object."""
+        self._watch(name, _Holder(value, (), 0, None))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the changed attributes by object, and the states of torchmetrics' metrics."""
+        state, weights = {}, self._weights()
+        for name, holder in self._holders.items():
+            initial = self._initial[name]
+            changed = {
+                attribute: value
+                for attribute, value in holder.attributes().items()
+                if attribute not in initial
+                or self._signature(value, holder, weights) != initial[attribute][0]
+            }
+            sizes = {attribute: _bytes(value, weights) for attribute, value in changed.items()}
+            if sum(sizes.values()) > holder.max_bytes:
+                if holder.remedy:
+                    self._warn("state", _lost(name, sizes, holder.remedy))
+                changed = {key: value for key, value in changed.items() if key == "training"}
+            if changed:
+                state[name] = changed
+        for name, metric in self._metrics():
+            state[name] = {
+                key: getattr(metric, key) for key in (*metric._defaults, "_update_count")
+            }
+        return {
+            name: {key: (value, _is_on_gpu(value)) for key, value in values.items()}
+            for name, values in state.items()
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Set the saved attributes in those objects that the script still has."""
+        metrics = dict(self._metrics())
+        objects = {name: holder.value for name, holder in self._holders.items()} | metrics
+        device = next(self._model.parameters()).device
+        for name in state.keys() & objects.keys():
+            for attribute, (value, on_gpu) in state[name].items():
+                _assign(objects[name], attribute, _moved(value, device if on_gpu else "cpu"))
+                self._initial.get(name, {}).pop(attribute, None)  # later checkpoints need it too
+        for metric in metrics.values():
+            metric._computed = None
+
+    def _watch(self, name: str, holder: _Holder) -> None:
+        weights = self._weights() if holder.max_bytes == _MAX_BYTES else set()
+        self._holders[name] = holder
+        self._initial[name] = {
+            attribute: (self._signature(value, holder, weights), value)
+            for attribute, value in holder.attributes().items()
+        }
+
+    def _metrics(self) -> Iterator[tuple[str, Any]]:
+        modules = self._model.named_modules()
+        return ((f"model.{path}", module) for path, module in modules if _is_metric(module))
+
+    def _weights(self) -> set[int]:
+        """Return the addresses of the tensors that are saved with the model."""
+        tensors = (*self._model.parameters(), *self._model.buffers())
+        transient = {
+            id(torch_compat.buffer_dict(module).get(name))
+            for module in self._model.modules()
+            for name in torch_compat.non_persistent_buffers(module)
+        }
+        return {t.data_ptr() for t in tensors if _is_dense(t) and id(t) not in transient} - {0}
+
+    def _signature(self, value: Any, holder: _Holder, weights: set[int], depth: int = 0) -> Any:
+        """Return something that differs once the value has been replaced or edited."""
+        if type(value) in _SCALARS or isinstance(value, np.generic):
+            return repr(value)
+        if isinstance(value, _CONTAINERS):
+            if len(value) > _MAX_ENTRIES or depth > 4:
+                return id(value), len(value)
+            entries = [*value, *value.values()] if isinstance(value, dict) else value
+            return [self._signature(entry, holder, weights, depth + 1) for entry in entries]
+        if isinstance(value, np.ndarray) and value.nbytes <= holder.max_bytes:
+            return hash(value.tobytes())
+        if holder.max_bytes < _MAX_BYTES:
+            is_small = _is_dense(value) and value.nbytes <= holder.max_bytes
+            is_state = is_small and not isinstance(value, nn.Parameter)
+            return checksums([value]) if is_state else id(value)
+        tensors = value.parameters() if isinstance(value, nn.Module) else [value]
+        own = [t for t in tensors if _is_dense(t) and t.data_ptr() not in weights]
+        return checksums(own) if own and _is_dense(value) else (id(value), checksums(own))
+
+
+def _lost(name: str, sizes: dict[str, float], remedy: str) -> str:
+    largest = max(sizes, key=sizes.__getitem__)
+    return (
+        f"training changes {', '.join(sorted(sizes))} of {name}, which a resumed run loses: "
+        f"{largest} is too large or not made of numbers and tensors. If they matter, {remedy}"
+    )
+
+
+def _bytes(value: Any, weights: set[int], depth: int = 0) -> float:
+    """Return the size of a value's tensors and arrays; infinite if it cannot be saved."""
+    if type(value) in _SCALARS:
+        return 0
+    if isinstance(value, (np.ndarray, np.generic)):
+        return value.nbytes if value.dtype.kind in "biuf" else _UNSAVABLE
+    if _is_dense(value):
+        is_weight = value.data_ptr() in weights or (value.requires_grad and value.is_leaf)
+        return _UNSAVABLE if is_weight else int(value.nbytes)
+    # An attribute that is a dictionary is restored in place, and so may be of a subclass.
+    is_plain = type(value) in _CONTAINERS or (not depth and isinstance(value, dict))
+    if not is_plain or len(value) > _MAX_ENTRIES or depth > 4:
+        return _UNSAVABLE
+    entries = [*value, *value.values()] if isinstance(value, dict) else value
+    return sum(_bytes(entry, weights, depth + 1) for entry in entries)
+
+
+def _assign(holder: Any, attribute: str, value: Any) -> None:
+    """Set an attribute. Containers are refilled, since they may be shared or of a subclass."""
+    name = attribute.removesuffix(_STATE)
+    current: Any = getattr(holder, name, None)
+    if name != attribute:
+        setattr(holder, name, stateful_objects.restored(current, value))
+    elif isinstance(value, dict) and isinstance(current, dict):
+        current.clear()
+        for key, entry in value.items():
+            current[key] = entry
+    elif isinstance(value, (list, deque)) and type(current) is type(value):
+        current.clear()
+        current.extend(value)
+    else:
+        setattr(holder, attribute, value)
+
+
+def _moved(value: Any, device: torch.device | str) -> Any:
+    if isinstance(value, Tensor):
+        return value.to(device)
+    if isinstance(value, dict):
+        return {key: _moved(entry, device) for key, entry in value.items()}
+    if type(value) in (list, tuple, deque):
+        return type(value)(_moved(entry, device) for entry in value)
+    return value
+
+
+def _is_on_gpu(value: Any) -> bool:
+    if isinstance(value, _CONTAINERS):
+        return any(map(_is_on_gpu, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, Tensor) and not value.is_cpu
+
+
+def _is_dense(value: Any) -> bool:
+    if type(value) not in (Tensor, nn.Parameter) or is_lazy(value):
+        return False
+    return value.layout == torch.strided and not (value.is_quantized or value.is_meta)
+
+
+def _has_state(value: Any) -> bool:
+    if isinstance(value, (nn.Module, Iterable)) or stateful_objects.is_reference(value):
+        return False
+    is_of_library = _package(value) in ("lightning", "pytorch_lightning", "transformers")
+    return not is_of_library and stateful_objects.state_of(value) is not None
+
+
+def _is_metric(module: nn.Module) -> bool:
+    return hasattr(module, "_defaults") and hasattr(module, "_update_count")
+
+
+def _package(value: Any) -> str:
+    return type(value).__module__.partition(".")[0]

@@ -1,0 +1,134 @@
+"""Chooses between the numba kernels and their slower fallbacks, and reports a fallback.
+
+Both give bitwise identical results. numba is imported only when a kernel is chosen. Each process
+compiles its kernels in memory and writes no cache, so an installation may be read-only.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import logging
+from collections.abc import Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
+
+from hpctrain.errors import ConfigError, say
+
+if TYPE_CHECKING:
+    from hpctrain.transport.communicator import Communicator
+
+log = logging.getLogger(__name__)
+
+Kernel = Literal["auto", "numpy", "numba"]
+"""Which implementation is requested; "numpy" is the fallback, which needs no compiler."""
+REMEDY = (
+    "Run `pip install --upgrade numba` in the environment of every node, and leave "
+    "NUMBA_DISABLE_JIT unset"
+)
+
+
+@dataclass(frozen=True)
+class Operation:
+    """An operation that has a numba kernel and a fallback."""
+
+    name: str
+    module: str
+    """The module whose import compiles the kernel."""
+    min_elements: int
+    """For shorter vectors the kernel saves less than the three seconds that loading it takes."""
+    cost: str
+    """How much slower the fallback is, as the end of a sentence."""
+
+
+# At its limit the kernel saves 0.8 ms in each step.
+INT4 = Operation(
+    "4-bit quantization",
+    "hpctrain.compress.int4_numba",
+    1 << 14,
+    "takes about 23 times as long (50 instead of 2.2 ns per element), which can double the time "
+    "of a training step",
+)
+# At its limit the kernel saves 0.1 ms in each step.
+TOPK = Operation(
+    "top-k selection",
+    "hpctrain.compress.topk_select_numba",
+    1 << 18,
+    "takes about 1.4 times as long (1.7 instead of 1.2 ns per element)",
+)
+
+_fallbacks: ContextVar[dict[str, str]] = ContextVar("fallbacks")
+"""Inside `report_fallbacks`: the warning for each operation that fell back on this rank."""
+_reported: set[str] = set()
+"""The operations about which this process has warned."""
+
+
+def numba_problem(module: str = "numba") -> str:
+    """Import numba and `module`, and return why that failed, or "" if it worked. Local."""
+    try:
+        if importlib.import_module("numba").config.DISABLE_JIT:
+            return "NUMBA_DISABLE_JIT turns off numba's compiler"  # kernels would be Python loops
+        importlib.import_module(module)
+    except Exception as error:  # a broken NumPy, LLVM or compiler pass may raise any type
+        if isinstance(error, ModuleNotFoundError) and error.name == "numba":
+            return "numba is not installed here"
+        first_line = str(error).strip().partition("\n")[0]
+        return f"numba cannot be loaded ({type(error).__name__}: {first_line})"
+    return ""
+
+
+def choose_kernel(
+    operation: Operation, n: int, kernel: Kernel = "auto"
+) -> Literal["numpy", "numba"]:
+    """Choose the implementation for vectors of at most `n` elements, and compile it. Local.
+
+    Raises:
+        ConfigError: "numba" is requested and cannot be used.
+    """
+    if kernel == "numpy" or (kernel == "auto" and n < operation.min_elements):
+        return "numpy"
+    problem = numba_problem(operation.module)
+    if not problem:
+        return "numba"
+    if kernel == "numba":
+        raise ConfigError(
+            f'exchange.kernel = "numba", but {problem}. {REMEDY}; or set kernel = "numpy" (slower) '
+            'or "auto"'
+        )
+    _fallbacks.get({})[operation.name] = (
+        f"{problem}. The fallback gives the same results but {operation.cost}. {REMEDY}."
+    )
+    return "numpy"
+
+
+@contextlib.contextmanager
+def report_fallbacks(comm: Communicator, *, prints: bool = True) -> Iterator[None]:
+    """Warn once on rank 0 about each kernel that any rank failed to load in the block. Collective.
+
+    Args:
+        comm: The ranks that build an exchange or a synchronization method in the block.
+        prints: False where rank 0 of another communicator prints the warning.
+    """
+    here: dict[str, str] = {}
+    token = _fallbacks.set(here)
+    try:
+        yield
+    finally:
+        _fallbacks.reset(token)
+    by_rank = comm.allgather_json(here)
+    if comm.rank != 0 or not prints:
+        return
+    for name in sorted({name for found in by_rank for name in found} - _reported):
+        _reported.add(name)
+        ranks = [rank for rank, found in enumerate(by_rank) if name in found]
+        where = "" if len(ranks) == comm.size else f" on {_some_hosts(comm, ranks)}"
+        text = f"{name} runs without its fast kernel{where}, because {by_rank[ranks[0]][name]}"
+        say(text)
+        log.info("%s", text)
+
+
+def _some_hosts(comm: Communicator, ranks: list[int]) -> str:
+    """Name the first of the hosts that run `ranks`, and count the others. Local."""
+    first, *others = dict.fromkeys(comm.topology.hosts[rank] for rank in ranks)
+    return f"{first} and {len(others)} more node(s)" if others else first

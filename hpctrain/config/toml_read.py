@@ -1,0 +1,196 @@
+"""TOML files as people save and type them.
+
+What people type instead of TOML, and the line that they meant.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from hpctrain.config.size_limits import (
+    MAX_TOML_BYTES,
+    TOO_DEEP,
+    TOO_MANY_DIGITS,
+    require_short_keys,
+    require_within_limits,
+    shortened,
+)
+from hpctrain.errors import ConfigError
+from hpctrain.runs.bounded_read import RefusedFile, read_small
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+_NO_BREAK = "\u00a0"
+_SLIPS = [
+    ("quotes are straight", "[“”„‟«»]", '"'),
+    ("quotes are straight", "[‘’‚‛]", "'"),  # noqa: RUF001 - these are what it is about
+    ("the bracket is open", r"^(\[\w+)$", r"\1]"),
+    ("a table is named in brackets", r"^(\w+):$", r"[\1]"),
+    ("a table's name stands alone on its line", r"^(\[\w+\]) *(?=\w)", r"\1\n"),
+    ("it is one =", r"(?<=[\w ])[:=]=", "="),
+    ("keys and values are joined by =", r"^([\w.]+) *: *(?=\S)", r"\1 = "),
+    ("keys and values are joined by =", r"^([\w.]+) +(?=[^\s=])", r"\1 = "),
+    ("remarks begin with #", r"\s//\s", " # "),
+    ("no sign ends a line", r"[,;]$", ""),
+    ("true and false are small letters", r"= *(?:True|TRUE|yes|Yes|on|On)$", "= true"),
+    ("true and false are small letters", r"= *(?:False|FALSE|no|No|off|Off)$", "= false"),
+    ("numbers have no comma between thousands", r"(?<=[1-9]),(?=\d\d\d$)", ""),
+    ("numbers have no comma between thousands", r"(?<=[1-9]\d),(?=\d\d\d$)", ""),
+    ("numbers have a decimal point, and lists stand in brackets", r"(?<=\d),(?=\d+$)", "."),
+    ("a digit stands on both sides of the point", r"(?<=[ =])\.(?=\d)", "0."),
+    ("a digit stands on both sides of the point", r"(?<=\d)\.(?=$|e)", ".0"),
+    ("lists stand in brackets", r"= *(\d[\d., ]*)$", r"= [\1]"),
+    ("the last quote is missing", r'^([^"]*"[^"]*)$', r'\1"'),
+    ("text with \\ stands in single quotes", r'"([^"\']*\\[^"\']*)"', r"'\1'"),
+    ("text stands in quotes", r"= *([\w~$/.][\w~$/.:@-]*)$", r'= "\1"'),
+]
+"""What is right, what people type, and what to put there; tried in this order, one on another."""
+_LONGEST = 200
+
+
+def meant(text: str, error: str) -> str:
+    """Where a text is no TOML, and what to write there. Local, pure.
+
+    Args:
+        text: What was parsed.
+        error: What the parser said.
+    """
+    lines = text.splitlines()
+    found = re.search(r"\(at line (\d+)", error)
+    number = int(found[1]) if found and len(found[1]) < 9 else len(lines)
+    line = lines[number - 1].strip() if 0 < number <= len(lines) else ""
+    shown = shortened(line)
+    if (blank := _blank_that_is_none(lines)) or not line:
+        return f": not valid TOML: {error}{blank}"
+    start = f", line {number}: "
+    if len(line) > _LONGEST:
+        return f": not valid TOML: {shortened(error)}: {shown}"
+    if "twice" in error or "overwrite" in error:
+        heads = [one.partition("=")[0].strip() for one in lines[:number]]
+        first = heads.index(heads[-1]) + 1 if line[0] == "[" else _last(heads)
+        return f"{start}{heads[-1]} stands there twice, first on line {first}: keep one"
+    if re.search(r"= *(?:None|none|null|nil)$", line):
+        return f"{start}{shown}: there is no such value; leave the key out"
+    if repair := _repaired(line):
+        what, better = repair
+        better = better.replace("\n", "\n           ")
+        return f"{start}{what}\n    now:   {line}\n    write: {better}"
+    if re.search(r"= *[\d.][\d.e ]*[-+*/]", line):
+        return f"{start}{shown}: TOML does not compute; write the result"
+    return f": not valid TOML: {error}: {shown}"
+
+
+def _last(heads: list[str]) -> int:
+    """The line, from 1, before the last one that begins like it; that one where there is none."""
+    return next((n for n in range(len(heads) - 1, 0, -1) if heads[n - 1] == heads[-1]), len(heads))
+
+
+def _repaired(line: str) -> tuple[str, str] | None:
+    """What is right, and the line so; None where it cannot be told."""
+    told: list[str] = []
+    code, mark, remark = line.partition(" #")
+    code = code.rstrip()
+    for what, typed, right in _SLIPS:
+        better = re.sub(typed, right, code)
+        if better == code:
+            continue
+        code, told = better, [*told, *({what} - {*told})]
+        try:
+            tomllib.loads(code)
+        except ValueError:
+            continue
+        return "; ".join(told), f"{code}{mark}{remark}"
+    return None
+
+
+def _blank_that_is_none(lines: list[str]) -> str:
+    """What cannot be seen in an editor."""
+    for number, line in enumerate(lines, start=1):
+        key = line.partition("#")[0]
+        if _NO_BREAK in key and '"' not in key.partition(_NO_BREAK)[0]:
+            return f". Line {number} has a no-break space, as web pages do: type that blank again"
+    return ""
+
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+_SEARCH_CHARACTERS = 50_000
+"""`line_of` gives up after parsing this much, since it parses the text again for each candidate."""
+
+
+def text_of(path: Path) -> str:
+    """The text of a file, without the mark that editors on Windows put first. Local.
+
+    Raises:
+        FileNotFoundError: there is none.
+        ConfigError: it cannot be read, is too large, or is in another encoding.
+    """
+    try:
+        text = read_small(path, MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
+    except FileNotFoundError:
+        raise
+    except RefusedFile as error:
+        raise ConfigError(str(error)) from None
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path}: not UTF-8 ({error}); save it in that encoding") from None
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read: {error}") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def parse(text: str, label: str) -> dict[str, Any]:
+    """The tables of a text; `label` is what messages call it. Local.
+
+    Raises:
+        ConfigError: it is no TOML, or is beyond a limit.
+    """
+    require_short_keys(text, label)
+    try:
+        tree = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"{label}{meant(text, str(error))}") from None
+    except RecursionError:
+        raise ConfigError(f"{label}: {TOO_DEEP}") from None
+    except ValueError:  # Python's own limit on the digits of an integer
+        raise ConfigError(f"{label}: {TOO_MANY_DIGITS}") from None
+    require_within_limits(tree, label)
+    return tree
+
+
+def line_of(text: str, key: Sequence[str | int]) -> int:
+    """The line on which a key, or else the table around it, stands; 0: none. Local, pure.
+
+    Args:
+        text: Valid TOML.
+        key: Names, and places in lists, from the outermost table on.
+    """
+    lines = text[:_SEARCH_CHARACTERS].split("\n")
+    parsed = 0
+    while key:
+        word = next((part for part in reversed(key) if isinstance(part, str)), "")
+        for number, line in enumerate(lines):
+            name, equals, _ = line.partition("=")
+            if word not in name or not re.search(rf"(?<!\w){re.escape(word)}(?!\w)", name):
+                continue
+            start = "\n".join([*lines[:number], f"{name}{equals and '= 0'}"])
+            parsed += len(start)
+            if parsed > _SEARCH_CHARACTERS:
+                return 0
+            with suppress(ValueError, LookupError, TypeError):
+                tree: Any = tomllib.loads(start)
+                for part in key:
+                    tree = tree[part]
+                return number + 1
+        key = key[:-1] if len(text) <= _SEARCH_CHARACTERS else ()
+    return 0

@@ -1,0 +1,138 @@
+"""Warns where a layout of nodes and ranks leaves a configured method idle, or does not fit.
+
+Nothing here loads MPI, NumPy or torch, so a login node can ask before a job is queued.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterator, Sequence
+from functools import partial
+
+from hpctrain.config.run_config import Run
+from hpctrain.errors import ConfigError, UsageError
+from hpctrain.exchange import Topk
+from hpctrain.sync.replicas import rule_groups
+from hpctrain.transport.hierarchy import Levels
+from hpctrain.transport.topology import Topology
+
+
+def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = False) -> list[str]:
+    """Return a sentence for each method that this layout leaves idle, or for a refusal. Local.
+
+    Switches and NUMA domains are known only to a running job. If a scope depends on them, only the
+    batch size is checked.
+
+    Args:
+        run: The configuration.
+        nodes: The number of nodes of the job.
+        ranks_per_node: The number of ranks on each of them.
+        gpus: Whether the job has GPUs, which `train.device = "auto"` then takes.
+    """
+    levels, groups = Levels.of_nodes(nodes, ranks_per_node), run.topology.groups
+    topology, scopes = levels.topology, partial(levels.scope, groups=groups)
+    used = run.scopes()
+    if "group" in used and isinstance(groups, str):
+        used.add(groups)
+    try:
+        run.batch.require_ranks(topology.size)
+        if used & {"switch", "numa"}:
+            return []
+        replica_of = scopes(run.exchange.scope)
+        by_rule = rule_groups([rule.scope for rule in run.sync], scopes, topology, replica_of)
+        for rule, group_of in zip(run.sync, by_rule, strict=True):
+            for count in _counts(replica_of, group_of):
+                rule.require_replicas(count)
+    except (ConfigError, UsageError) as error:
+        return [f"a start on {topology.describe()} will be refused: {error}"]
+    on_cpu = run.train.device == "cpu" or (run.train.device == "auto" and not gpus)
+    return idle_methods(run, topology, replica_of, by_rule, on_cpu=on_cpu)
+
+
+def idle_methods(
+    run: Run,
+    topology: Topology,
+    replica_of: Sequence[int],
+    by_rule: Sequence[Sequence[int]],
+    *,
+    on_cpu: bool,
+) -> list[str]:
+    """Return a sentence for each method that does nothing here, with the setting that helps. Local.
+
+    Args:
+        run: The configuration.
+        topology: Of all ranks.
+        replica_of: Each rank's replica number.
+        by_rule: Each rank's group number under each [[sync]] rule.
+        on_cpu: Whether the gradients are on CPUs.
+    """
+    if topology.size == 1:
+        remedy = "start several ranks, as with mpirun -n 4"
+        return [f"one rank: the [[sync]] rules do nothing here; {remedy}"] if run.sync else []
+    return [
+        *_idle_exchange(run, topology, replica_of, on_cpu=on_cpu),
+        *_idle_rules(run, topology, replica_of, by_rule),
+    ]
+
+
+def _idle_exchange(
+    run: Run, topology: Topology, replica_of: Sequence[int], *, on_cpu: bool
+) -> Iterator[str]:
+    exchange, ranks = run.exchange, range(topology.size)
+    if exchange.scope == "rank":
+        return
+    one_per_node = topology.n_nodes == topology.size
+    if max(_counts(ranks, replica_of)) == 1:
+        what = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
+        remedy = "start two or more ranks per node (--ranks-per-node 2), or " * one_per_node
+        yield (
+            f"one rank per {'node' if one_per_node else 'replica'}: there is no {what} here; "
+            f'{remedy}set exchange.scope = "size:2"'
+        )
+        return
+    by_horovod = exchange.horovod_groups(replica_of, topology.node_of)
+    if by_horovod and max(_counts(ranks, by_horovod)) == 1:
+        yield (
+            "one rank per node: Horovod has no dense sum to make here; start two or more ranks per "
+            "node (--ranks-per-node 2)"
+        )
+    by_node = isinstance(exchange, Topk) and exchange.hierarchy and on_cpu
+    if by_node and max(_counts(topology.node_of, replica_of)) == 1:
+        also = ' and exchange.dense_backend = "auto"' if by_horovod else ""
+        yield (
+            "top-k does nothing here: it acts between nodes, and the ranks that exchange gradients "
+            f"share one; set exchange.hierarchy = false{also} to use it between ranks"
+        )
+
+
+def _idle_rules(
+    run: Run, topology: Topology, replica_of: Sequence[int], by_rule: Sequence[Sequence[int]]
+) -> Iterator[str]:
+    if run.sync and max(replica_of) == 0:
+        kinds = " and ".join(dict.fromkeys(rule.kind for rule in run.sync))
+        key = "topology.groups" if run.exchange.scope == "group" else "exchange.scope"
+        size = 2 if topology.size > 2 else 1
+        if topology.n_nodes > 1:
+            size = len(topology.ranks_on(0))
+        yield (
+            f"one {'group' if run.exchange.scope == 'group' else 'replica'}: the [[sync]] rules "
+            f'({kinds}) do nothing here; set {key} = "size:{size}", or use more nodes'
+        )
+        return
+    for rule, group_of in zip(run.sync, by_rule, strict=True):
+        if max(_counts(replica_of, group_of)) == 1:
+            wider = "widen the rule's scope"
+            if rule.scope == "group" and run.exchange.scope != "group":
+                wider = f'set topology.groups = "size:{2 * replica_of.count(0)}"'
+            elif rule.scope == "node" and topology.n_nodes == topology.size:
+                wider = "start two or more ranks per node (--ranks-per-node 2)"
+            yield (
+                f"one replica per group: the [[sync]] rule {rule.kind} over {rule.scope} does "
+                f"nothing here; {wider}"
+            )
+
+
+def _counts(members: Sequence[Hashable], groups: Sequence[Hashable]) -> list[int]:
+    """Return the number of distinct members of each group; both lists have an entry per rank."""
+    pairs = dict.fromkeys(zip(members, groups, strict=True))
+    return list(Counter(group for _, group in pairs).values())

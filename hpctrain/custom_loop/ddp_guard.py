@@ -1,0 +1,80 @@
+"""Refuses DistributedDataParallel around a model that `attach` or `reconcile` synchronizes.
+
+DDP would all-reduce the whole gradient at every step, whatever hpctrain sends. Lightning and the
+Hugging Face Trainer add the wrapper themselves, before or after hpctrain has been given the model.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from hpctrain import torch_compat
+from hpctrain.errors import UsageError
+
+_MESSAGE = (
+    "the model is in DistributedDataParallel, which all-reduces the gradients of all ranks itself, "
+    "so hpctrain.attach and hpctrain.reconcile would save no communication. Leave that wrapper "
+    "out: hpctrain takes its place. To keep it, use hpctrain.track(model, optimizer). Lightning, "
+    "Accelerate and the Hugging Face Trainer add the wrapper themselves: use hpctrain.track or "
+    "hpctrain's callbacks there (docs/callbacks.md)"
+)
+
+
+def require_no_ddp(model: nn.Module) -> None:
+    """Refuse a model that is, or contains, a DDP wrapper over several ranks. Local.
+
+    Raises:
+        UsageError: says what to use instead.
+    """
+    if any(map(_is_ddp_over_ranks, model.modules())):
+        raise UsageError(_MESSAGE)
+
+
+def refuse_ddp_wrappers(model: nn.Module, optimizer: torch.optim.Optimizer) -> ExitStack:
+    """Install hooks that raise `UsageError` if a DDP wrapper is put around the model. Local.
+
+    A wrapper that is created later is refused in its constructor. One that exists already cannot be
+    found from the model, and is refused in the first forward pass.
+
+    Returns:
+        A stack whose `close` removes the hooks.
+    """
+
+    def on_new_child(parent: nn.Module, name: str, child: nn.Module | None) -> None:
+        wraps = child is not None and _is_ddp_over_ranks(parent)
+        if wraps and child is not None and set(child.parameters()) & set(model.parameters()):
+            raise UsageError(_MESSAGE)
+
+    hooks, until_first_step = ExitStack(), ExitStack()
+    hooks.callback(register_module_module_registration_hook(on_new_child).remove)
+    hooks.callback(until_first_step.close)
+    if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
+        for module in (model, *model.children()):  # a ModuleList is never called itself
+            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+                hook = module.register_forward_pre_hook(_refuse_inside_ddp)
+                until_first_step.callback(hook.remove)
+        hooks.callback(
+            optimizer.register_step_post_hook(lambda *_: until_first_step.close()).remove
+        )
+    return hooks
+
+
+def _refuse_inside_ddp(module: nn.Module, inputs: Any) -> None:
+    if torch.compiler.is_compiling():
+        return
+    if _is_ddp_over_ranks(torch_compat.active_ddp_module()):
+        raise UsageError(_MESSAGE)
+
+
+def _is_ddp_over_ranks(module: nn.Module | None) -> bool:
+    if not isinstance(module, DistributedDataParallel):
+        return False
+    group = getattr(module, "process_group", None)  # a subclass may add children before it has one
+    return group is not None and group.size() > 1

@@ -1,0 +1,61 @@
+"""The norm of a model's gradient as backward left it, before a custom training loop clips it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor, nn
+
+from hpctrain import torch_compat
+from hpctrain.custom_loop.grad_sync.backward_hooks import at_end_of_pass
+from hpctrain.models import vector_ops
+from hpctrain.models.dtensor import local_part
+
+
+class GradientNorm:
+    """Measures this rank's gradient at the end of every backward pass. All methods are local.
+
+    Args:
+        parameters: The trainable parameters; of sharded ones this rank's shard counts.
+    """
+
+    def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
+        self._parameters = list(parameters)
+        self._squared: Tensor | None = None
+        """Of the last backward pass since `reset`, on the gradient's device."""
+        self._task: int | None = None
+        """Autograd's number of the pass at whose end a measurement is queued."""
+        self._hooks = [p.register_post_accumulate_grad_hook(self._queue) for p in self._parameters]
+
+    def squared(self) -> float:
+        """Return the squared norm; that of the present gradients if no backward pass made them."""
+        if all(parameter.grad is None for parameter in self._parameters):
+            return 0.0
+        self._measure()
+        assert self._squared is not None
+        return float(self._squared)
+
+    def reset(self) -> None:
+        """Forget the measurement, after an update."""
+        self._squared = None
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def _queue(self, parameter: Tensor) -> None:
+        self._squared = None
+        if (task := torch_compat.backward_pass_id()) != self._task:
+            self._task = task
+            at_end_of_pass(self._measure)
+
+    @torch.no_grad()
+    def _measure(self) -> None:
+        gradients = [local_part(p.grad) for p in self._parameters if p.grad is not None]
+        if self._squared is None and gradients:
+            values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
+            self._squared = (
+                torch.stack([vector_ops.norm(g.flatten()) for g in values]).square().sum()
+            )

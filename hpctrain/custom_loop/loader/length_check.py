@@ -1,0 +1,53 @@
+"""Notices loaders whose length differs between ranks, which would leave some ranks waiting."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from hpctrain.custom_loop.loader.base import TrackedLoader
+from hpctrain.errors import UsageError, say
+from hpctrain.transport.communicator import Communicator
+
+_REMEDY = (
+    "Give all ranks the same number of batches, with a DistributedSampler or hpctrain.share(loader)"
+    "; DDP's join() does not work with track"
+)
+
+
+class UnevenLoaders:
+    """Compares the lengths of the tracked loaders over the ranks. Collective to create.
+
+    Unequal lengths are a warning at first, because a script may only evaluate on such a loader, or
+    take a fixed number of batches from it.
+
+    Args:
+        loaders: The tracked loaders by name.
+        comm: The ranks.
+    """
+
+    def __init__(self, loaders: Mapping[str, TrackedLoader], comm: Communicator) -> None:
+        self._uneven: dict[TrackedLoader, tuple[int | None, int, str]] = {}
+        """By loader: its length on this rank, the shortest length, and a description."""
+        of_ranks = comm.allgather_json({name: loader.length for name, loader in loaders.items()})
+        for name, loader in loaders.items():
+            lengths = [of_rank.get(name) for of_rank in of_ranks]
+            if None in lengths or (shortest := min(lengths)) == (longest := max(lengths)):
+                continue
+            text = (
+                f"{name} has {shortest} batches on rank {lengths.index(shortest)} and {longest} on "
+                f"rank {lengths.index(longest)}"
+            )
+            self._uneven[loader] = lengths[comm.rank], shortest, text
+            if comm.rank == 0:
+                say(f"warning: {text}. Training ends with an error after {shortest}. {_REMEDY}")
+
+    def require_batch(self, loader: TrackedLoader) -> None:
+        """Refuse to ask a loader for a batch that some rank does not have. Local.
+
+        Raises:
+            UsageError: names the lengths and the remedy.
+        """
+        if loader in self._uneven:
+            length, shortest, text = self._uneven[loader]
+            if loader.batch >= shortest and loader.length == length:
+                raise UsageError(f"{text}, so the ranks would wait for each other. {_REMEDY}")

@@ -1,0 +1,93 @@
+"""What a resume needs to know of a script's `DistributedDataParallel`, and to rebuild in it.
+
+torch has no public interface for any of this, so every use of DDP's internals is in this file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch import distributed as dist
+
+from hpctrain import torch_compat
+from hpctrain.errors import UsageError
+from hpctrain.state import plain_name
+
+
+def hook_states(ddp: Any) -> list[Any]:
+    """Return the states of the communication hooks that have one. Local."""
+    states = [state for _, state in torch_compat.ddp_comm_hooks(ddp)]
+    return [
+        state
+        for state in states
+        if not isinstance(state, dist.ProcessGroup)
+        and (isinstance(state, dict) or hasattr(state, "__dict__") or hasattr(state, "__slots__"))
+    ]
+
+
+def equal_parameters(ddp: Any, world_size: int) -> list[str]:
+    """Return the parameters that DDP keeps equal on all ranks, as "param.NAME". Local."""
+    is_local_sgd = any(hasattr(state, "start_localSGD_iter") for state in hook_states(ddp))
+    if is_local_sgd or ddp.process_group.size() != world_size:
+        return []
+    named = ddp.module.named_parameters()
+    return [f"param.{plain_name(n)}" for n, _ in named if n not in ddp.parameters_to_ignore]
+
+
+def bucket_order(ddp: Any) -> list[int]:
+    """Return the parameters' indices in the order of the buckets; [] before the rebuild. Local.
+
+    DDP rebuilds its buckets after the first step, in the order in which gradients arrived.
+    """
+    if ddp.static_graph or (buckets := torch_compat.rebuilt_ddp_buckets(ddp)) is None:
+        return []
+    indices = {id(parameter): index for index, parameter in enumerate(ddp.module.parameters())}
+    return [indices[id(parameter)] for bucket in buckets for parameter in bucket.parameters()]
+
+
+@torch.enable_grad()
+def restore_bucket_order(ddp: Any, order: Sequence[int]) -> None:
+    """Make DDP rebuild its buckets now, by a backward pass of zeros in that order. Collective.
+
+    A hook such as PowerSGD keeps its residuals by bucket, so they fit only the rebuilt buckets.
+    """
+    parameters = dict(enumerate(ddp.module.parameters()))
+    reduced = {index for index, parameter in parameters.items() if _is_reduced(parameter)}
+    if torch_compat.rebuilt_ddp_buckets(ddp) is not None or reduced != set(order):
+        return
+    ddp.reducer.prepare_for_forward()
+    ddp.reducer.prepare_for_backward([])
+    for index in order:
+        (parameters[index].sum() * 0).backward()
+    for index in order:
+        parameters[index].grad = None
+    torch_compat.rebuild_ddp_buckets(ddp)
+
+
+def reduce_also(ddp: Any, unfrozen: Collection[Tensor]) -> None:
+    """Make DDP average the gradients of parameters that were frozen when it was created. Local.
+
+    A script that unfreezes layers wraps its model again, and a resumed script skips that line.
+
+    Raises:
+        UsageError: DDP cannot be rebuilt, because of a hook or a process group of its own.
+    """
+    own = {id(parameter) for parameter in ddp.module.parameters()}
+    if not any(id(parameter) in own for parameter in unfrozen):
+        return
+    if torch_compat.ddp_comm_hooks(ddp) or ddp.process_group is not dist.group.WORLD:
+        raise UsageError(
+            "the loop had unfrozen parameters that this DistributedDataParallel does not average, "
+            "and hpctrain cannot rebuild one with a hook or its own process group. On a resume, "
+            "unfreeze them before the model is wrapped"
+        )
+    state = ddp.__getstate__()
+    torch_compat.remove_ddp_hooks(ddp)
+    ddp.__setstate__(state)
+
+
+def _is_reduced(parameter: Tensor) -> bool:
+    return parameter.requires_grad and not torch_compat.is_ignored_by_ddp(parameter)

@@ -1,0 +1,41 @@
+"""Reads CSV and LIBSVM files in chunks, up to limits on file and line length (docs/limits.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hpctrain.data.file_io import Stream
+from hpctrain.errors import DataError
+from hpctrain.units import memory_text
+
+MAX_FILE_BYTES = 64 << 30
+MAX_LINE_BYTES = 16 << 20
+"""More than a chunk, so only a line that spans chunks can be too long."""
+
+
+def limited_chunks(stream: Stream) -> Iterator[bytes]:
+    """Yield the rest of a text file in chunks. Local.
+
+    Raises:
+        DataError: The file or one of its lines is too long, or the file cannot be read.
+    """
+    with stream.reporting():
+        stored_bytes = stream.path.stat().st_size
+    line_bytes = 0
+    for chunk in stream.chunks():
+        if max(stored_bytes, stream.offset) > MAX_FILE_BYTES:
+            raise DataError(
+                f"{stream.path}: is larger than {memory_text(MAX_FILE_BYTES)}, the limit for a "
+                "text file that is parsed in memory; convert it to .npy or HDF5 and use "
+                'data.kind = "arrays"'
+            )
+        breaks = [at for at in (chunk.find(b"\n"), chunk.find(b"\r")) if at >= 0]
+        line_bytes += min(breaks, default=len(chunk))
+        if line_bytes > MAX_LINE_BYTES:
+            raise DataError(
+                f"{stream.path}: a line is longer than {memory_text(MAX_LINE_BYTES)}, the limit; "
+                "check that it is a text file with one sample per line"
+            )
+        if breaks:
+            line_bytes = len(chunk) - 1 - max(chunk.rfind(b"\n"), chunk.rfind(b"\r"))
+        yield chunk

@@ -1,0 +1,254 @@
+"""Text tables as programs and people write them: separators, marks, comments, other encodings."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import re
+import warnings
+from collections.abc import Iterable
+from itertools import dropwhile, groupby, islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from hpctrain.data.file_io import Stream
+from hpctrain.data.sources.categorical_columns import composed
+from hpctrain.data.sources.chunked_text_reader import limited_chunks
+from hpctrain.errors import ConfigError, DataError
+
+MAX_COLUMNS = 100_000
+_START_LINES, _START_ROWS = 10_000, 20
+"""The layout is inferred from this many rows, among at most this many lines."""
+_SEPARATORS = (";", "\t", "|", ",")
+"""In the order of preference, where several fit equally well."""
+_BLANKS = r"\s+"
+_QUOTED = re.compile(r'"(?<![^,;|\s]")[^"]*"')
+_ARCHIVES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+"""The first bytes of .xlsx and .zip files, and of .xls files."""
+_SUMMARY = re.compile(r"((grand|sub)[ -]?)?(totals?|sum|average|mean):?", re.IGNORECASE)
+_FIRST = {"dtype": str, "nrows": 1000}
+_DOTS = r"-?[1-9]\d{0,2}(\.\d{3})+"
+"""A number with dots between its thousands, or with three decimals."""
+_TITLE_BELOW = 3
+"""So many filled cells in a row of data show that a line with one above them is a title."""
+
+
+def read_csv(path: Path, options: dict[str, Any]) -> Any:
+    """The columns of a text file, plain or compressed, as a pandas DataFrame. Local.
+
+    Args:
+        path: The file.
+        options: Of `pandas.read_csv`. They come before what the file shows by itself: its encoding
+            (UTF-8, UTF-16), the separator, decimal commas, and what is above the names: comments,
+            a title, `sep=`.
+
+    Raises:
+        DataError: the file cannot be read as a table, or its numbers can be read in two ways.
+        ConfigError: pandas does not know an option.
+    """
+    import pandas
+
+    with Stream(path) as stream:
+        raw = b"".join(limited_chunks(stream))
+    if raw.startswith(_ARCHIVES):
+        raise DataError(f"{path}: is a file of Excel or another archive; save the sheet as CSV")
+    encoding = options.get("encoding", _encoding_by_mark(raw))
+    lines = _first_lines(path, raw, encoding)
+    seen = _seen(path, lines, options.get("sep", options.get("delimiter")))
+    asked = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
+    asked |= seen | options
+    if "delimiter" in options:
+        asked.pop("sep", None)
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("error", pandas.errors.ParserWarning)
+            if asked.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
+                texts = pandas.read_csv(io.BytesIO(raw), **asked | _FIRST)
+                if asked["sep"] == ";":
+                    _require_one_meaning(path, texts)
+                asked["decimal"] = "," if _has_decimal_commas(texts) else "."
+            frame = pandas.read_csv(io.BytesIO(raw), **asked)
+    except (TypeError, LookupError, AttributeError, NotImplementedError) as error:
+        raise ConfigError(f"data.options are those of pandas.read_csv: {error}") from None
+    except pandas.errors.ParserWarning:
+        raise DataError(
+            f"{path}: rows have more values than there are names. Where each begins with a name or "
+            "number of its own: data.options = { index_col = 0 }"
+        ) from None
+    except UnicodeDecodeError:
+        raise DataError(
+            f'{path}: is not UTF-8; of Windows programs: data.options = {{ encoding = "cp1252" }}'
+        ) from None
+    except pandas.errors.EmptyDataError:
+        raise DataError(f"{path}: is empty; it needs a line of column names, then rows") from None
+    except ValueError as error:  # pandas' own errors are of this kind
+        if "out of memory" in str(error):
+            raise MemoryError from None
+        raise DataError(
+            f"{path}: {str(error).strip()}. Rows above the names are left out with data.options = "
+            '{ skiprows = 1 }, comments with { comment = "#" }'
+        ) from None
+    if not isinstance(frame, pandas.DataFrame):
+        raise ConfigError("data.options: the table is read whole; remove chunksize and iterator")
+    frame = frame.dropna(how="all")  # spreadsheets leave such rows at the end
+    if "nrows" not in options:
+        _require_no_sums(path, frame)
+    return frame
+
+
+def require_width(path: Path, n_columns: int) -> None:
+    """Refuse a table with more than `MAX_COLUMNS` columns. Local.
+
+    Raises:
+        DataError: The message names the limit.
+    """
+    if n_columns > MAX_COLUMNS:
+        raise DataError(
+            f"{path}: has {n_columns:,} columns, and the limit is {MAX_COLUMNS:,}; convert it to "
+            '.npy or HDF5 and use data.kind = "arrays"'
+        )
+
+
+def _encoding_by_mark(raw: bytes) -> str:
+    if raw.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    return "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+
+
+def _first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
+    """Return the lines up to the last row from which the layout is inferred."""
+    lines, n_rows = [], 0
+    try:
+        for line in islice(io.TextIOWrapper(io.BytesIO(raw), encoding, "replace"), _START_LINES):
+            lines.append(line.removesuffix("\n"))
+            n_rows += bool(line.strip()) and not line.startswith("#")
+            if n_rows == _START_ROWS:
+                break
+    except (LookupError, TypeError, UnicodeError) as error:
+        raise ConfigError(f"data.options: {path} cannot be read as {encoding}: {error}") from None
+    if lines and lines[0].startswith("```"):
+        raise DataError(f"{path}: begins with a Markdown code fence; delete the lines with ```")
+    if lines and lines[0].count("\0") > len(lines[0]) // 3:
+        raise DataError(
+            f"{path}: is binary, or UTF-16 without a byte-order mark; save it as UTF-8, or set "
+            'data.options = { encoding = "utf-16-le" }'
+        )
+    return lines
+
+
+def _seen(path: Path, lines: list[str], given_sep: object) -> dict[str, Any]:
+    """Infer options of `pandas.read_csv` from the first lines of a file, and check its width."""
+    filled = [number for number, line in enumerate(lines) if line.strip()]
+    rows = [number for number in filled if not lines[number].startswith("#")]
+    if not rows:
+        return {}
+    first = lines[rows[0]]
+    bare = _QUOTED.sub("", "\n".join(lines[number] for number in rows)).split("\n")
+    for_excel = first.lower().startswith("sep=") and len(first) > 4
+    if for_excel:
+        sep = first[4]
+    else:
+        sep = given_sep if isinstance(given_sep, str) and len(given_sep) == 1 else _separator(bare)
+    require_width(path, max(_width(row, sep) for row in bare))
+    if for_excel:
+        return {"sep": sep, "skiprows": rows[0] + 1}
+    if sep != _BLANKS and _cells(lines[rows[-1]], sep) >= _TITLE_BELOW:
+        rows = [*dropwhile(lambda number: _cells(lines[number], sep) < 2, rows)]
+        first = lines[rows[0]]
+    above = [number for number in filled if number < rows[0] and lines[number].startswith("#")]
+    if above and not re.search(r"[^\W\d_]{2}", first):  # NumPy writes the names as a comment
+        names = lines[above[-1]].lstrip("# ")
+        split = names.split(None if sep == _BLANKS else sep)
+        return {"sep": sep, "skiprows": rows[0], "names": [name.strip('" ') for name in split]}
+    return {"sep": sep, "skiprows": rows[0]}
+
+
+def _separator(rows: list[str]) -> str:
+    """Choose the separator that splits the most consecutive rows into equally many cells.
+
+    Blanks also occur inside cells, so they are chosen only where no separator fits half the rows.
+    """
+    fits = {sep: _longest_run(_width(row, sep) for row in rows) for sep in _SEPARATORS}
+    best = max(fits, key=fits.__getitem__)
+    if 2 * fits[best] >= len(rows):
+        return best
+    blanks = _longest_run(_width(row, _BLANKS) for row in rows)
+    return best if fits[best] and (blanks < len(rows) or best in rows[0]) else _BLANKS
+
+
+def _longest_run(widths: Iterable[int]) -> int:
+    return max((len(list(run)) for width, run in groupby(widths) if width > 1), default=0)
+
+
+def _width(row: str, sep: str) -> int:
+    return len(row.split()) if sep == _BLANKS else row.count(sep) + 1
+
+
+def _cells(line: str, sep: str) -> int:
+    """How many are not empty."""
+    return sum(bool(cell.strip(' "')) for cell in line.split(sep))
+
+
+def _has_decimal_commas(texts: Any) -> bool:
+    """Whether some number has one that cannot stand between thousands, and none has a dot."""
+    cells = texts.stack()
+    commas = cells[cells.str.fullmatch(r"[-+]?\d+,\d+")]
+    thousands = commas.str.fullmatch(r"[-+]?[1-9]\d{0,2},\d{3}")
+    return not thousands.all() and not cells.str.fullmatch(r"[-+]?\d*\.\d+").any()
+
+
+def _require_no_sums(path: Path, frame: Any) -> None:
+    """Refuse a last row that holds a spreadsheet's totals instead of a sample."""
+    if len(frame) < 2:
+        return
+    if evidence := _summary_label(frame) or _summed_column(frame):
+        raise DataError(
+            f"{path}: {evidence}. data.options = {{ nrows = {len(frame) - 1} }} leaves it out, "
+            f"{len(frame)} keeps it"
+        )
+
+
+def _summary_label(frame: Any) -> str:
+    """Describe a text in the last row that does not fit the rest of its column; "" if none."""
+    import pandas
+
+    for name, column in frame.select_dtypes(exclude="number").items():
+        above, last = column.iloc[:-1], column.iloc[-1]
+        if not isinstance(last, str):
+            continue
+        others = {composed(str(text).strip()) for text in above.dropna().unique()}
+        if composed(last.strip()) in others:
+            continue
+        numbers = pandas.to_numeric(above, errors="coerce").notna().all()
+        if numbers or len(others) <= len(above) // 4 or _SUMMARY.fullmatch(last.strip()):
+            return f'{name} holds "{last[:40]}" in the last row only, as sums do'
+    return ""
+
+
+def _summed_column(frame: Any) -> str:
+    """Describe a last row in which most numbers are column sums; "" otherwise."""
+    numbers = frame.select_dtypes("number")
+    values_ND = numbers.to_numpy(np.float64, na_value=np.nan)
+    above_ND, last_D = values_ND[:-1], np.nan_to_num(values_ND[-1])
+    with np.errstate(all="ignore"):
+        sums_D = np.isclose(last_D, np.nansum(above_ND, axis=0), rtol=1e-4, atol=0) & (last_D != 0)
+        outside_D = np.abs(last_D) > 1.5 * np.fmax.reduce(np.abs(above_ND))
+    # Among small whole numbers, a sample within the range of the others can be a sum by chance.
+    telling_D = sums_D & (outside_D | ((last_D % 1 > 0) & ((above_ND != 0).sum(0) > 1)))
+    if len(above_ND) < 3 or not telling_D.any() or 2 * sums_D.sum() <= np.count_nonzero(last_D):
+        return ""
+    return f"the last row holds sums of the rows above it, as in {numbers.columns[sums_D][0]}"
+
+
+def _require_one_meaning(path: Path, texts: Any) -> None:
+    """Semicolons come from where 1.234 may be a thousand."""
+    for name, column in texts.items():
+        cells = column.dropna()
+        dotted = cells[cells.str.fullmatch(_DOTS)]
+        if len(dotted) and cells.str.fullmatch(rf"{_DOTS}|-?\d{{1,3}}").all():
+            raise DataError(
+                f"{path}: {name} holds {dotted.iloc[0]}, which can be read in two ways: "
+                'data.options = { decimal = "." } or { thousands = "." }'
+            )

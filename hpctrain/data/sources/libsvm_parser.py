@@ -1,0 +1,161 @@
+"""Reads LIBSVM text: every line is checked, so that a mistake can be named by its line."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from hpctrain.data.file_io import Stream, without_mark
+from hpctrain.data.sources.chunked_text_reader import limited_chunks
+from hpctrain.errors import DataError
+
+_NUMBER = rb"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
+"""Each number fits in one way: a line that does not fit is refused at once."""
+_LINE = re.compile(rb"\s*" + _NUMBER + rb"(?:\s+\d+:" + _NUMBER + rb")*\s*")
+_PAIR = re.compile(rb"\d+:" + _NUMBER)
+
+MAX_FEATURES = 2**31 - 1
+_COUNTS_FROM_0 = (
+    ", but the first feature has index 1; set data.first_index = 0 if the file counts from 0"
+)
+_LARGEST = np.finfo(np.float32).max
+
+
+@dataclass(frozen=True)
+class SparseRows:
+    """Rows of a sparse matrix: row r has the entries from ends[r - 1] to ends[r]."""
+
+    ends: np.ndarray
+    """(n,) int64."""
+    indices: np.ndarray
+    """(entries,) int32, columns from 0; they ascend within a row."""
+    values: np.ndarray
+    """(entries,) float32."""
+
+    @property
+    def nbytes(self) -> int:
+        """Bytes of the three arrays."""
+        return self.ends.nbytes + self.indices.nbytes + self.values.nbytes
+
+    def counts(self) -> np.ndarray:
+        """(n,) entries of each row. Local."""
+        return np.diff(self.ends, prepend=0)
+
+    def take(self, chosen: np.ndarray) -> SparseRows:
+        """Some rows in this order. Local."""
+        chosen = chosen.astype(np.int64)  # 0 - 1 of unsigned ones is 4294967295
+        starts = np.where(chosen > 0, self.ends[chosen - 1], 0)
+        counts = self.ends[chosen] - starts
+        ends = np.cumsum(counts)
+        # Of each row the entries from its start on: a running number, moved to where it begins.
+        at = np.arange(counts.sum()) + np.repeat(starts - ends + counts, counts)
+        return SparseRows(ends, self.indices[at], self.values[at])
+
+    def write(self, dense: np.ndarray) -> None:
+        """Write the rows into an array (n, columns) of zeros. Local."""
+        rows = np.repeat(np.arange(len(self.ends)), self.counts())
+        dense[rows, self.indices] += self.values
+
+
+@dataclass(frozen=True)
+class Examples:
+    """A file's examples."""
+
+    path: Path
+    rows: SparseRows
+    labels: np.ndarray
+    """(n,) float64, as written."""
+    lines: np.ndarray
+    """(n,) line number of each example, from 1."""
+    n_features: int
+
+
+def read_examples(path: Path, *, first_index: int, n_features: int | None) -> Examples:
+    """Check and parse a file. Local.
+
+    Raises:
+        DataError: names the file, the line and what is wrong with it.
+    """
+    with Stream(path) as stream:
+        parts = [_parse(path, *block, first_index, n_features) for block in _blocks(stream)]
+    lines, labels, counts, indices, values = map(np.concatenate, zip(*parts, strict=True))
+    if not len(lines):
+        raise DataError(f"{path}: holds no example")
+    width = n_features or max(1, int(indices.max(initial=-1)) + 1)
+    return Examples(path, SparseRows(np.cumsum(counts), indices, values), labels, lines, width)
+
+
+def _blocks(stream: Stream) -> Iterator[tuple[int, list[bytes]]]:
+    """Number of the first line, and lines, piece by piece of a file."""
+    chunks = limited_chunks(stream)
+    number, rest = 1, [without_mark(stream.path, next(chunks, b""))]
+    for piece in chunks:
+        head, newline, tail = piece.rpartition(b"\n")
+        if newline:
+            lines = b"".join([*rest, head]).split(b"\n")
+            yield number, lines
+            number, rest = number + len(lines), []
+        rest.append(tail)
+    yield number, b"".join(rest).split(b"\n")
+
+
+def _parse(
+    path: Path, first: int, block: list[bytes], first_index: int, n_features: int | None
+) -> tuple[np.ndarray, ...]:
+    """Of each example: line number, label, number of entries. Of each entry: column and value."""
+    numbers, counts, texts = [], [], []
+    for number, raw in enumerate(block, start=first):
+        line = raw.partition(b"#")[0]
+        if _LINE.fullmatch(line):
+            numbers.append(number)
+            counts.append(line.count(b":"))
+            texts.append(line)
+        elif line.strip():
+            raise DataError(f"{path}: line {number}: {_fault(line)}")
+    # As checked, these are numbers between white space and colons: label, index, value, index ...
+    found = np.fromstring(b" ".join(texts).replace(b":", b" "), np.float64, sep=" ")
+    entries = np.array(counts, np.int64)
+    before = np.cumsum(entries) - entries
+    at = 2 * before + np.arange(len(entries))
+    labels, pairs = found[at], np.delete(found, at).reshape(-1, 2)
+    indices, values = pairs[:, 0], pairs[:, 1]
+
+    if len(wrong := np.flatnonzero(np.abs(labels) > _LARGEST)):
+        label = _shown(texts[wrong[0]].split()[0])
+        raise DataError(f"{path}: line {numbers[wrong[0]]}: label {label} is too large for float32")
+    follows = np.ones(len(indices), bool)  # an entry of the same line
+    follows[before[entries > 0]] = False
+    end = first_index + (n_features or MAX_FEATURES)
+    allowed = f"data.n_features = {n_features} (counted from {first_index})"
+    limit = f"all that can be: the limit is {MAX_FEATURES:,} features"
+    for bad, why in (
+        (follows & (np.diff(indices, prepend=0) <= 0), " is not the highest yet: they must ascend"),
+        (indices < first_index, _COUNTS_FROM_0),
+        (indices >= end, f" is beyond {allowed if n_features else limit}"),
+        (np.abs(values) > _LARGEST, " has a value that is too large for float32"),
+    ):
+        if bad.any():
+            entry = int(np.argmax(bad))
+            row = int(np.searchsorted(before, entry, side="right")) - 1
+            index = _shown(texts[row].split()[1 + entry - before[row]].partition(b":")[0])
+            raise DataError(f"{path}: line {numbers[row]}: index {index}{why}")
+    columns = (indices - first_index).astype(np.int32)
+    return np.array(numbers, np.int64), labels, entries, columns, values.astype(np.float32)
+
+
+def _fault(line: bytes) -> str:
+    """What is wrong with a line that is no example."""
+    label, *pairs = line.split()
+    form = "an example is 'label index:value index:value ...' with numbers"
+    if not re.fullmatch(_NUMBER, label):
+        return f"{_shown(label)!r} is not a label; {form}"
+    wrong = next((pair for pair in pairs if not _PAIR.fullmatch(pair)), line)
+    return f"{_shown(wrong)!r} is not index:value; {form}"
+
+
+def _shown(word: bytes) -> str:
+    return word[:60].decode(errors="replace")

@@ -1,0 +1,103 @@
+"""Text as the tokens of a Hugging Face tokenizer."""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Iterator
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from hpctrain.data.file_io import Stream, without_mark
+from hpctrain.errors import BackendError, DataError
+
+_PIECE_BYTES = 1 << 20
+"""A tokenizer needs about a hundred times the memory of the text that it is given at once."""
+
+OFFLINE_ADVICE = (
+    "Check the name or folder. For nodes without internet, fill Hugging Face's cache first, with "
+    "`hpctrain check CONFIG.toml --ranks 1` on a login node where HF_HUB_OFFLINE is not set"
+)
+
+
+def load_tokenizer(name: str) -> Any:
+    """Load a tokenizer from a folder, from Hugging Face's cache or from its hub. Local.
+
+    Raises:
+        BackendError: transformers is not installed.
+        DataError: there is no such tokenizer.
+    """
+    try:
+        transformers = import_module("transformers")
+    except ImportError:
+        raise BackendError("data.tokenizer needs transformers: pip install transformers") from None
+    try:
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
+    except (OSError, ValueError) as error:
+        raise DataError(
+            f'data.tokenizer = "{name}" cannot be loaded: {error}\n{OFFLINE_ADVICE}'
+        ) from error
+    # For a folder with a model but no tokenizer, transformers makes one without a vocabulary.
+    if len(tokenizer) <= len(tokenizer.all_special_tokens):
+        raise DataError(f'data.tokenizer = "{name}" has no vocabulary. {OFFLINE_ADVICE}')
+    return tokenizer
+
+
+def vocabulary_size(tokenizer: Any) -> int:
+    """Return one more than the largest token. Local."""
+    return int(max(tokenizer.get_vocab().values())) + 1
+
+
+@dataclass
+class TokenizedText:
+    """The tokens of a file, in pieces."""
+
+    path: Path
+    pieces: list[np.ndarray]
+    count: int
+
+    @classmethod
+    def read(cls, path: Path, tokenizer: Any) -> TokenizedText:
+        """Tokenize a file as one running text, without adding special tokens. Local.
+
+        Raises:
+            DataError: the file is corrupt or not UTF-8.
+        """
+        pieces = [
+            np.array(tokenizer.encode(text, add_special_tokens=False, verbose=False), np.uint32)
+            for text in _texts(path)
+        ]
+        return cls(path, pieces, sum(map(len, pieces)))
+
+    def release(self) -> Iterator[tuple[int, np.ndarray]]:
+        """Yield the position and the tokens of each piece once, and free its memory."""
+        position = 0
+        while self.pieces:
+            piece = self.pieces.pop(0)
+            yield position, piece
+            position += len(piece)
+
+
+def _texts(path: Path) -> Iterator[str]:
+    """Yield the text of a file in pieces that end after a line, or else before a blank."""
+    decoder, rest = codecs.getincrementaldecoder("utf-8")(), ""
+    with Stream(path) as stream:
+        block = without_mark(path, stream.read(_PIECE_BYTES))
+        while block:
+            following = stream.read(_PIECE_BYTES)
+            try:
+                text = rest + decoder.decode(block, final=not following)
+            except UnicodeDecodeError as error:
+                offset = stream.offset - len(following) - len(error.object) + error.start
+                raise DataError(
+                    f"{path}: not UTF-8 at byte {offset} of the text; convert the file, for "
+                    f"example with iconv -f LATIN1 -t UTF-8 {path.name} > new.txt"
+                ) from error
+            end = len(text)
+            if following:
+                end = text.rfind("\n") + 1 or max(text.rfind(" "), 0) or end
+            yield text[:end]
+            rest, block = text[end:], following

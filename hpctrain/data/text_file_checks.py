@@ -1,0 +1,36 @@
+"""Finds the faults of text data files quickly and without torch, for `hpctrain check`."""
+
+from __future__ import annotations
+
+import importlib.util
+from pathlib import Path
+
+from hpctrain.data.config import Libsvm, NamedColumns, Source
+from hpctrain.data.file_io import Stream
+from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, limited_chunks
+
+PREVIEW_BYTES = 2 * MAX_LINE_BYTES
+"""How much of each file is read. A login node is shared, so large files are not read whole."""
+
+
+def preview(source: Source) -> None:
+    """Read the start of CSV and LIBSVM files, and parse a small table whole. Local.
+
+    Without pandas, which may exist only in the job's container, a table is not parsed.
+
+    Raises:
+        DataError: a file is beyond a limit (docs/limits.md), or a small table cannot be used.
+        ConfigError: a key does not fit the table's columns.
+    """
+    if not isinstance(source, NamedColumns | Libsvm):
+        return
+    small = [not path.is_dir() and _ends_within_preview(path) for path in source.files().values()]
+    if isinstance(source, NamedColumns) and all(small) and importlib.util.find_spec("pandas"):
+        from hpctrain.data.sources.tabular import survey_table
+
+        survey_table(source)
+
+
+def _ends_within_preview(path: Path) -> bool:
+    with Stream(path) as stream:
+        return all(stream.offset <= PREVIEW_BYTES for _ in limited_chunks(stream))

@@ -1,0 +1,190 @@
+"""Dense sums in few bits between GPUs, as `few_bits.py`, without the host.
+
+The ranks of a node first add up their gradients in full precision, each its part, so between nodes
+every GPU carries the bits of its own part. Everything is queued beside the backward pass. Slices
+end where chunks do, so the bits are not those of the sums by MPI, and each node must have as many
+ranks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Sequence
+
+import torch
+from torch import Tensor
+
+from hpctrain.compress.int4 import entries, round_off
+from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, SCALE_BYTES
+from hpctrain.exchange.buckets import Bucket
+from hpctrain.exchange.compressed_base import require_float32_model
+from hpctrain.exchange.context import ExchangeContext
+from hpctrain.exchange.int4_allreduce import Rounding
+from hpctrain.transport import nccl_network
+from hpctrain.transport.communicator import GpuReducer, Handle
+from hpctrain.transport.communicator_base import timed
+
+_PATIENCE_S = 0.002
+"""How long the start of a bucket waits for the divisor before it lets backward continue."""
+
+
+class GpuFewBitSums(Rounding):
+    """Sums buckets while backward computes, as a `DenseReducer`, and keeps what is lost.
+
+    Args:
+        formats: As of `Rounding`.
+        buckets: All of the flat gradient.
+        context: The model and its ranks. Collective.
+        reducer: What moves the bits.
+        parties: As of its `between`: each adds up its gradients before it rounds.
+    """
+
+    name = "few bits"
+    current = -1
+
+    def __init__(
+        self,
+        formats: Sequence[int],
+        buckets: Sequence[Bucket],
+        context: ExchangeContext,
+        reducer: GpuReducer,
+        parties: Sequence[Sequence[int]],
+    ) -> None:
+        flat, self._comm = context.flat, context.comm
+        require_float32_model("dense", flat)
+        self._reducer, self._divisor, self._divided_by = reducer, context.divisor, 1
+        self._links = links = reducer.between(parties)
+        self._held: list[slice] = []
+        """This rank's part of each bucket in the residual, with what fills up its last slices."""
+        mine, size = [], 0
+        for bucket in buckets:
+            n = bucket.stop - bucket.start
+            part = -(-n // (links.places * links.count * CHUNK)) * links.count * CHUNK
+            start, stop = (min(n, place * part) for place in (links.place, links.place + 1))
+            held = slice(size, size + stop - start)
+            mine.append((slice(bucket.start + start, bucket.start + stop), held))
+            self._held.append(slice(size, size := size + part))
+        party = links.party, links.count
+        super().__init__(formats, self._comm, mine, size, party, flat.grads_P.device)
+        self._under_way = False
+        found = " or ".join(map(str, formats))
+        self.algorithm = f"{found} an entry, to owners, and their sums to all, by {reducer.name}"
+        self.algorithm += nccl_network.remark(context.comm.topology.n_nodes)
+        self._deferred: list[tuple[int, Tensor]] = []
+        """Buckets that are ready, but whose divisor has not arrived."""
+        self._agreeing: Generator[Handle, None, int] | None = None
+        """The all-reduce that gives this step's divisor, until it is complete."""
+        self._handle: Handle | None = None
+        self._warm_up(formats, buckets)
+
+    def start(self, index: int, bucket: Tensor) -> None:
+        """Begin the next bucket's sum, or defer it until the divisor is known. Collective.
+
+        This runs inside backward and must not block: a rank without a loss sends its count only
+        after the backward pass of the other ranks has ended.
+        """
+        if index == 0:
+            self._begin_step()
+            self._under_way = True
+            self._agreeing = self._divisor() if self._divisor else None
+        self._deferred.append((index, bucket))
+        if self._has_divisor(wait=False):
+            self._queue_deferred()
+
+    def finish(self) -> None:
+        """Queue the remaining sums, and make the GPU's later work wait for all. Collective."""
+        self._has_divisor(wait=True)
+        self._queue_deferred()
+        with timed(self._comm.ledger):
+            self._links.wait_stream()
+        self._under_way = False
+
+    def close(self) -> None:
+        """Collective. End the transport, unless an exception left sums that nobody ends."""
+        if not self._under_way:
+            self._reducer.close()
+
+    def _warm_up(self, formats: Sequence[int], buckets: Sequence[Bucket]) -> None:
+        """Sum zeros of each bucket's size in each format; the residual stays zero. Collective.
+
+        NCCL connects an algorithm, and the peers of an all-to-all, at their first use and blocks
+        until all ranks have come. That must not happen inside backward.
+        """
+        by_size = {bucket.stop - bucket.start: index for index, bucket in enumerate(buckets)}
+        with self._links.beside():
+            for self._bits in formats:
+                for size, index in by_size.items():
+                    self._sum(index, self.residual_N.new_zeros(size))
+        self._links.wait_stream()
+        self._bits = formats[0]
+
+    def _has_divisor(self, *, wait: bool) -> bool:
+        """Advance `ExchangeContext.divisor`, and return whether it is known. Collective."""
+        deadline = time.perf_counter() + _PATIENCE_S
+        while self._agreeing is not None:
+            if self._handle is not None and wait:
+                self._handle.wait()
+            elif self._handle is not None and not self._handle.test():
+                if time.perf_counter() > deadline:
+                    return False
+                continue
+            try:
+                self._handle = next(self._agreeing)
+            except StopIteration as end:
+                self._divided_by, self._agreeing, self._handle = int(end.value), None, None
+        return True
+
+    def _queue_deferred(self) -> None:
+        """Queue the sums of all buckets that are ready, in order. Collective."""
+        for index, bucket in self._deferred:
+            with self._links.beside():
+                self._count(*self._sum(index, bucket))
+        self._deferred.clear()
+
+    def _sum(self, index: int, bucket: Tensor) -> tuple[int, int]:
+        """Sum one bucket in place, and return the arguments of `_count`. Collective."""
+        links, held, (_, real) = self._links, self._held[index], self._mine[index]
+        whole = bucket.new_zeros(links.places * (held.stop - held.start))
+        whole[: len(bucket)] = bucket
+        part = links.part_of_sum(whole)
+        acc = self._next_N[held]
+        torch.add(self.residual_N[held], part, alpha=1 / self._divided_by, out=acc)
+        slices = acc.view(links.count, -1)
+        own = slices[links.party].clone()
+        leaving = self._written(slices)
+        found = self._read(links.swap(leaving))
+        found[links.party] = own
+        mine = slices[links.party : links.party + 1]
+        mine[0] = found.sum(0)
+        told = links.gather(self._written(mine), inside=False)
+        acc[real.stop - held.start :] = 0
+        bucket.copy_(self._read(links.gather(told, inside=True)).view(-1)[: len(bucket)])
+        return leaving.shape[1], 4 * len(part)
+
+    def _written(self, x_PN: Tensor) -> Tensor:
+        """(slices, entries) -> (slices, bytes): scales, then codes. The rest stays in `x_PN`."""
+        if self._bits == 16:
+            half_PN = x_PN.bfloat16()
+            x_PN.sub_(half_PN)
+            return half_PN.view(torch.uint8)
+        scales_C, codes_CB = round_off(x_PN.view(-1, CHUNK))
+        scales = scales_C.contiguous().view(torch.uint8).view(len(x_PN), -1)
+        return torch.cat([scales, codes_CB.reshape(len(x_PN), -1)], 1)
+
+    def _read(self, message_PB: Tensor) -> Tensor:
+        """(slices, bytes) -> (slices, entries)."""
+        if self._bits == 16:
+            return message_PB.view(torch.bfloat16).float()
+        n_chunks = message_PB.shape[1] // (SCALE_BYTES + CODE_BYTES)
+        scales, codes = message_PB.split([SCALE_BYTES * n_chunks, CODE_BYTES * n_chunks], 1)
+        scales_C = scales.contiguous().view(torch.bfloat16).view(-1)
+        return entries(scales_C, codes.reshape(-1, CODE_BYTES)).view(len(scales), -1)
+
+    def _count(self, message_bytes: int, part_bytes: int) -> None:
+        """What this rank sends: its slices and the sum of its own, and a part and more inside."""
+        links = self._links
+        between = 2 * (links.count - 1) * message_bytes
+        inside = (links.places - 1) * (part_bytes + links.count * message_bytes)
+        if self._comm.topology.n_nodes == 1:
+            between, inside = 0, between + inside
+        self._comm.ledger.add(intra=inside, inter=between, source="formula")

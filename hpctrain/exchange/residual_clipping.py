@@ -1,0 +1,144 @@
+"""Scales the residual of an exchange with error feedback when a gradient was clipped.
+
+Gradients are clipped after the exchange, so the residual holds a part of the unclipped gradient.
+After an outlier that part would swamp the gradients of many later steps. With c <= 1 the factor by
+which a step's gradient was scaled, and `usual` = 1 at first:
+
+    if c < usual / 2:   residual <- residual * c / usual;   usual <- usual / 2
+    else:               usual <- c
+
+The residual is added to the next gradient before that is clipped in its turn. So a factor that all
+steps share must not be applied here: it would shrink the residual twice, and error feedback would
+be lost in a run that clips every step.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from hpctrain.exchange.base import Exchange
+from hpctrain.models.flat import FlatModel
+from hpctrain.state import Placed, State
+from hpctrain.transport.pinned_memory import HostCopy
+
+_OUTLIER = 0.5
+"""A step is an outlier if its clipping factor is less than this share of the usual one."""
+_RUNS, _RUN_LENGTH = 4096, 8
+"""A sample of the gradient has about so many runs of so many adjacent elements."""
+_USUAL, _ENABLED = "usual_clip_factor", "scales_residual"
+"""The names of a tensor and a counter in the exchange's state."""
+
+
+class ResidualClipping:
+    """Carries the clipping of a gradient over to the residual. All methods are local.
+
+    Args:
+        exchange: Without a residual in it, no method does anything.
+    """
+
+    def __init__(self, exchange: Exchange) -> None:
+        self.exchange = exchange
+        self.enabled = _has_residual(exchange.state())
+        self._usual = 1.0
+        self._factor: float | HostCopy | None = None
+        """Of the last update, until `apply` has used it."""
+
+    def observe(self, before: float | Tensor | None, limit: float | Tensor | None) -> None:
+        """Note that a gradient of norm `before` was clipped to `limit`; None if it was not.
+
+        This does not wait for a GPU. The last call before `apply` counts.
+        """
+        if not self.enabled or before is None or limit is None:
+            return
+        if isinstance(before, Tensor) or before:
+            factor = limit / before
+            self._factor = HostCopy(factor) if isinstance(factor, Tensor) else factor
+
+    def apply(self) -> None:
+        """Scale the residual if the last update's gradient was an outlier.
+
+        Call it after the next forward pass: by then a GPU has computed the factor.
+        """
+        observed, self._factor = self._factor, None
+        if observed is None:
+            return
+        factor = float(observed.read()) if isinstance(observed, HostCopy) else observed
+        if factor < _OUTLIER * self._usual:
+            self.exchange.scale_residual(factor / self._usual)
+            self._usual *= _OUTLIER
+        else:
+            self._usual = factor if factor < 1.0 else 1.0  # also for NaN, of a zero gradient
+
+    def state(self) -> State:
+        """Return the exchange's state for a checkpoint, with the usual clipping factor."""
+        self.apply()
+        state = self.exchange.owed()
+        if not self.enabled:
+            return state
+        usual = torch.tensor([self._usual], dtype=torch.float64, device="cpu")
+        tensors = state.tensors | {_USUAL: Placed(usual, "per_rank", "reset")}
+        return State(tensors, state.counters | {_ENABLED: True})
+
+    def load_state(self, state: State) -> None:
+        """Restore the exchange and the usual clipping factor.
+
+        A run that an earlier release began continues without the scaling, and so keeps its bits.
+
+        Raises:
+            ConfigError: the state is of another exchange.
+        """
+        tensors = dict(state.tensors)
+        usual = tensors.pop(_USUAL, None)
+        self.exchange.load_state(State(tensors, state.counters))
+        self._usual, self._factor = 1.0 if usual is None else float(usual.tensor), None
+        if _has_residual(state) and not state.counters.get(_ENABLED):
+            self.enabled = False
+
+
+class LoopClipping(ResidualClipping):
+    """Finds the clipping factor of a custom training loop from the gradients. Local."""
+
+    _unclipped: Tensor | None = None
+    """`_sampled_norm` of the gradient that the last pass left, without the loss scale."""
+
+    def after_backward(self, flat: FlatModel, loss_scale: float) -> None:
+        """Measure the averaged gradient, before the loop can change it."""
+        if self.enabled:
+            self._unclipped = _sampled_norm(flat.grads_P) / loss_scale
+
+    @torch.no_grad()
+    def before_update(self, flat: FlatModel, optimizer: Any) -> None:
+        """Measure the gradient again, as `optimizer` is about to use it."""
+        if self._unclipped is None:
+            return
+        for parameter in flat.parameters:  # the loop may have assigned the clipped gradients
+            if parameter.grad is not None and not flat.owns_gradient(parameter):
+                flat.adopt_gradient(parameter)
+        norm = _sampled_norm(flat.grads_P)
+        # A GradScaler leaves it to a fused optimizer to divide by the loss scale.
+        if (loss_scale := getattr(optimizer, "grad_scale", None)) is not None:
+            norm = norm / loss_scale
+        self.observe(self._unclipped, norm)
+
+    def replace_exchange(self, exchange: Exchange) -> None:
+        """Follow an exchange that was rebuilt for more parameters."""
+        self.exchange, self._unclipped = exchange, None
+
+
+def _has_residual(state: State) -> bool:
+    return any(placed.pieces for placed in state.tensors.values())
+
+
+def _sampled_norm(gradient_P: Tensor) -> Tensor:
+    """Return the norm of an evenly spread sample, () float64 on their device. Local.
+
+    Clipping by norm scales all elements alike, so a sample shows the factor at almost no cost.
+    """
+    sample = gradient_P
+    if len(gradient_P) > _RUNS * _RUN_LENGTH:
+        sample = gradient_P.unfold(0, _RUN_LENGTH, len(gradient_P) // _RUNS | 1)
+    norm: Tensor = torch.linalg.vector_norm(sample, dtype=torch.float64)
+    return norm

@@ -1,0 +1,34 @@
+"""Finds the mistakes of a job that would otherwise show only after its wait in the queue.
+
+They are warnings and not errors: data may exist on the compute nodes alone, for example.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from hpctrain.config.run_config import Run
+from hpctrain.config.topology_warnings import layout_warnings
+from hpctrain.launch.job_spec import Job
+
+_MAX_CHECKED_RANKS = 65_536
+"""The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
+
+
+def find_mismatches(run: Run, job: Job, environment: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each way in which a configuration does not fit its job. Local.
+
+    Args:
+        run: The configuration of one of the job's runs.
+        job: The resources that are asked for.
+        environment: The variables that the ranks will have, as far as they are known here.
+    """
+    if job.gpus_per_node and run.train.device == "cpu":
+        yield (
+            'the job asks for GPUs, but train.device = "cpu" leaves them idle. Delete that line, '
+            "or add --set train.device=auto"
+        )
+    if job.nodes * job.ranks_per_node <= _MAX_CHECKED_RANKS:
+        yield from layout_warnings(run, job.nodes, job.ranks_per_node, gpus=job.gpus_per_node > 0)
+    if missing := run.data.missing(environment):
+        yield missing

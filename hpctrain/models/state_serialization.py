@@ -1,0 +1,222 @@
+"""Converts nested Python values, such as a `state_dict()`, to JSON text and tensors, and back.
+
+Nothing is pickled: reading runs no code, so that what one job wrote is safe for the next to open.
+An object is therefore never created from a checkpoint. Its state is restored into the object that
+the resumed script has at the same place.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hpctrain import torch_compat
+from hpctrain.errors import UsageError
+from hpctrain.models.dtensor import is_spread, local_part
+
+_PLAIN = (type(None), bool, int, float, str)
+_SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
+_MAPPINGS: dict[str, type] = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}
+
+
+def pack(
+    value: Any,
+    what: str,
+    *,
+    spread: bool = False,
+    objects: bool = False,
+    skipped: list[UsageError] | None = None,
+) -> tuple[str, list[Tensor]]:
+    """Return JSON text and the tensors that it refers to, in order. Local; nothing is copied.
+
+    Args:
+        value: None, booleans, numbers, text, bytes, tensors, NumPy values, and lists, tuples, sets
+            and dictionaries of these.
+        what: Names the value in error messages.
+        spread: Keep DTensors whole; otherwise each is replaced by this rank's shard.
+        objects: Also take what `stateful.state_of` knows. Functions, optimizers and process groups
+            are then skipped, and keep their present value at a restore.
+        skipped: If given, collects the errors for other values, which are skipped in the same way.
+
+    Raises:
+        UsageError: The value holds something else; the message says where.
+    """
+    packer = _Packer(objects, skipped)
+    text = json.dumps(packer.pack(value, what))
+    return text, packer.tensors if spread else [local_part(t) for t in packer.tensors]
+
+
+def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
+    """Rebuild a packed value. Local.
+
+    Args:
+        text: As `pack` returned it.
+        tensors: The tensors that it refers to.
+        current: The value as it is now, which supplies the objects and functions.
+
+    Raises:
+        ValueError: `current` has no object where one was stored.
+    """
+    deferred: list[_Deferred] = []
+
+    def made(packed: dict[str, Any]) -> Any:
+        """Convert {type: content}, whose content has been converted already."""
+        ((kind, content),) = packed.items()
+        if kind in ("object", "skipped"):
+            deferred.append(_Deferred(kind, content))
+            return deferred[-1]
+        if kind in ("tensor", "spread"):
+            return tensors[content if kind == "tensor" else content[0]]
+        if kind == "complex":
+            return torch.view_as_complex(tensors[content])
+        if kind == "array":
+            return tensors[content].numpy()
+        if kind == "scalar":
+            return np.dtype(content[0]).type(content[1])
+        if kind in ("bytes", "BytesIO"):
+            return bytes.fromhex(content) if kind == "bytes" else io.BytesIO(bytes.fromhex(content))
+        if kind == "sparse":
+            *parts, flag = content
+            return torch.sparse_coo_tensor(*parts, is_coalesced=flag, check_invariants=True)
+        if kind == "Size":
+            return torch.Size(content)
+        if kind == "bounded":
+            return deque(*content)
+        return _SEQUENCES[kind](content) if kind in _SEQUENCES else _MAPPINGS[kind](dict(content))
+
+    value = json.loads(text, object_hook=made)
+    return _resolved(value, current) if deferred and current is not None else value
+
+
+def count_objects(text: str) -> int:
+    """Return how many objects a packed text holds, for which `unpack` needs `current`. Local."""
+    return text.count('{"object": ')  # quotes inside strings are escaped
+
+
+def spread_shapes(text: str) -> dict[int, tuple[int, ...]]:
+    """Return the full shapes of the DTensors in a packed text, by their index. Local."""
+    found: dict[int, tuple[int, ...]] = {}
+
+    def note(packed: dict[str, Any]) -> dict[str, Any]:
+        if packed.keys() == {"spread"}:
+            found[packed["spread"][0]] = tuple(packed["spread"][1])
+        return packed
+
+    json.loads(text, object_hook=note)
+    return found
+
+
+@dataclass(eq=False)
+class _Deferred:
+    """Stands for an object until `_resolved` finds it in the current value."""
+
+    kind: str
+    content: Any
+
+
+def _resolved(value: Any, current: Any) -> Any:
+    """Replace each `_Deferred` by the object at the same place in `current`, restored."""
+    if isinstance(value, _Deferred):
+        if value.kind == "skipped":
+            return current
+        from hpctrain.models import stateful_objects
+
+        name, state = value.content
+        if (now := stateful_objects.state_of(current)) is None:
+            raise ValueError(
+                f"the checkpoint holds the state of a {name}, where the script has a "
+                f"{type(current).__name__}. Create that object before hpctrain restores it"
+            )
+        return stateful_objects.restored(current, _resolved(state, now))
+    if isinstance(value, dict):
+        known = current if isinstance(current, Mapping) else {}
+        for key, entry in value.items():
+            value[key] = _resolved(entry, known.get(key))
+    elif type(value) in (list, tuple):
+        items = dict(enumerate(current if isinstance(current, (list, tuple)) else ()))
+        return type(value)(_resolved(entry, items.get(index)) for index, entry in enumerate(value))
+    return value
+
+
+@dataclass
+class _Packer:
+    """Plain JSON values stay as they are; every other value becomes {type: content}."""
+
+    objects: bool
+    skipped: list[UsageError] | None
+    tensors: list[Tensor] = field(default_factory=list)
+    _enclosing: set[int] = field(default_factory=set)
+
+    def pack(self, value: Any, what: str) -> Any:
+        if type(value) in _PLAIN:
+            return value
+        if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
+            return self._tensor(value.detach())
+        if isinstance(value, Tensor) and value.is_sparse:  # not coalesced: that would round
+            parts = [*torch_compat.sparse_parts(value), value.shape, value.is_coalesced()]
+            return {"sparse": self.pack(parts, what)}
+        if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
+            self.tensors.append(torch.from_numpy(np.require(value, requirements=["C", "W"])))
+            return {"array": len(self.tensors) - 1}
+        if isinstance(value, np.generic) and value.dtype.kind in "biuf":
+            return {"scalar": [str(value.dtype), value.item()]}
+        if isinstance(value, bytes):
+            return {"bytes": value.hex()}
+        if isinstance(value, io.BytesIO):
+            return {"BytesIO": value.getvalue().hex()}
+        if isinstance(value, torch.Size):
+            return {"Size": list(value)}
+        if isinstance(value, deque) and value.maxlen is not None:
+            return {"bounded": [self.pack(list(value), what), value.maxlen]}
+        for name, kind in _SEQUENCES.items():
+            if type(value) is kind:
+                entries: list[Any] = list(cast("Iterable[Any]", value))
+                if all(type(entry) in _PLAIN for entry in entries):
+                    return {name: entries}
+                return {name: [self.pack(e, f"{what}[{at}]") for at, e in enumerate(entries)]}
+        if isinstance(value, Mapping):
+            name = next((n for n, kind in _MAPPINGS.items() if isinstance(value, kind)), "dict")
+            items = [
+                [self.pack(key, f"a key of {what}"), self.pack(part, f"{what}[{key!r}]")]
+                for key, part in value.items()
+            ]
+            return {name: items}
+        return self._other(value, what)
+
+    def _tensor(self, value: Tensor) -> dict[str, Any]:
+        if is_spread(value):
+            self.tensors.append(value)
+            return {"spread": [len(self.tensors) - 1, list(value.shape)]}
+        self.tensors.append(
+            torch.view_as_real(value.resolve_conj()) if value.is_complex() else value
+        )
+        return {"complex" if value.is_complex() else "tensor": len(self.tensors) - 1}
+
+    def _other(self, value: Any, what: str) -> dict[str, Any]:
+        if self.objects:
+            from hpctrain.models import stateful_objects
+
+            if stateful_objects.is_reference(value) or id(value) in self._enclosing:
+                return {"skipped": None}
+            if (state := stateful_objects.state_of(value)) is not None:
+                self._enclosing.add(id(value))
+                content = [type(value).__name__, self.pack(state, what)]
+                self._enclosing.remove(id(value))
+                return {"object": {"list": content}}
+        error = UsageError(
+            f"{what} is a {type(value).__module__}.{type(value).__qualname__}; only numbers, text, "
+            "tensors, and lists and dictionaries of these are kept or sent. Let state_dict() give "
+            "its tensors and numbers in its place, and let load_state_dict() rebuild it from them"
+        )
+        if self.skipped is None:
+            raise error
+        self.skipped.append(error)
+        return {"skipped": None}

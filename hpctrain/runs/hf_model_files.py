@@ -1,0 +1,83 @@
+"""The files that Hugging Face's `from_pretrained` needs beside model.safetensors.
+
+A run keeps them from its start, so that a checkpoint can be exported without the model's code, the
+hub or its cache.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+from hpctrain.errors import UsageError, say
+from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
+
+FOLDER = "pretrained"
+"""In the run folder."""
+_CONFIG = "config.json"
+
+
+def has_pretrained_files(run_folder: Path) -> bool:
+    """Return whether the run trains a Hugging Face model. Local."""
+    return (run_folder / FOLDER / _CONFIG).is_file()
+
+
+def keep_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, step: int) -> None:
+    """Save the configuration and the tokenizer of a Hugging Face model; of others nothing. Local.
+
+    Args:
+        run_folder: Where they are kept.
+        module: The model.
+        tokenizer: The value of `data.tokenizer`.
+        step: The step at which the run starts. A resumed run keeps the files that it has.
+    """
+    modeling = sys.modules.get("transformers.modeling_utils")
+    if modeling is None or not isinstance(module, modeling.PreTrainedModel):
+        return
+    if step and has_pretrained_files(run_folder):
+        return
+    from hpctrain.data.sources.tokenizer import load_tokenizer
+
+    config = copy.deepcopy(module.config)
+    # from_pretrained would round the trained weights to the format of the original ones.
+    setattr(config, "dtype" if hasattr(config, "dtype") else "torch_dtype", module.dtype)
+    if type(module).__module__.startswith("transformers."):
+        config.architectures = [type(module).__name__]
+    parts = [config, getattr(module, "generation_config", None)]
+    parts.append(load_tokenizer(tokenizer) if tokenizer else None)
+    partial = run_folder / f"{FOLDER}.tmp"
+    try:
+        for part in parts:
+            if part is not None:
+                part.save_pretrained(partial)
+        shutil.rmtree(run_folder / FOLDER, ignore_errors=True)
+        os.replace(partial, run_folder / FOLDER)
+    except Exception as error:  # the tokenizers library raises plain exceptions for a full disk
+        say(f"warning: the files for from_pretrained could not be saved: {reason(error)}")
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+
+
+def copy_pretrained_files(run_folder: Path, out: Path) -> None:
+    """Copy the kept files, if the run has any, into the folder of an exported model. Local.
+
+    Raises:
+        UsageError: the folder has a config.json of something else than a model.
+        OSError: a file cannot be written.
+    """
+    if not has_pretrained_files(run_folder):
+        return
+    if (out / _CONFIG).is_file() and b'"model_type"' not in (out / _CONFIG).read_bytes():
+        raise UsageError(
+            f"{out / _CONFIG} is not a model's and would be overwritten; name another folder"
+        )
+    for file in sorted((run_folder / FOLDER).rglob("*")):
+        if file.is_file():
+            target, content = out / file.relative_to(run_folder / FOLDER), file.read_bytes()
+            if not target.is_file() or target.read_bytes() != content:
+                target.parent.mkdir(parents=True, exist_ok=True)
+                write_durably(target, content)

@@ -1,0 +1,55 @@
+"""Checks the names of a user's metrics before they reach metrics.jsonl."""
+
+from __future__ import annotations
+
+from hpctrain.runs.text_escaping import one_line
+
+MAX_NAMES = 10_000
+"""Different names in one launch of a run."""
+MAX_NAME_LENGTH = 500
+"""Characters."""
+
+
+class MetricNames:
+    """Admits metric names up to the limits. All methods are local.
+
+    A refusal is a warning, since an error would cost the training since the last checkpoint.
+    """
+
+    def __init__(self) -> None:
+        self._admitted: dict[str, str] = {}
+        self._warnings: dict[str, str] = {}
+        """The first warning for each limit; "" once it has been taken."""
+
+    def admit(self, name: str) -> str | None:
+        """Return the name with control characters as symbols, or None if it exceeds a limit."""
+        if name in self._admitted:
+            return self._admitted[name]
+        plain = one_line(name)
+        if len(plain) > MAX_NAME_LENGTH:
+            self._warnings.setdefault(
+                "length",
+                f'the metric "{plain[:40]}..." is not recorded: its name has {len(plain):,} '
+                f"characters, and the limit is {MAX_NAME_LENGTH}. Use shorter names",
+            )
+        elif len(self._admitted) >= MAX_NAMES:
+            self._warnings.setdefault(
+                "count",
+                f'the metric "{plain}" and all further new names are not recorded: the limit is '
+                f"{MAX_NAMES:,} names. Keep step and sample numbers out of the names",
+            )
+        else:
+            self._admitted[name] = plain
+            return plain
+        return None
+
+    @property
+    def has_warnings(self) -> bool:
+        """Whether `take_warnings` would return any."""
+        return any(self._warnings.values())
+
+    def take_warnings(self) -> dict[str, str]:
+        """Return the new warnings by limit; each limit gives at most one."""
+        new = {limit: text for limit, text in self._warnings.items() if text}
+        self._warnings = dict.fromkeys(self._warnings, "")
+        return new

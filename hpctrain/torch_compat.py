@@ -1,0 +1,219 @@
+"""Wraps every private name of torch that hpctrain uses, so that a torch upgrade touches one file.
+
+tests/unit/top_level/test_torch_compat.py checks the behaviour behind each name, and fails if
+another module uses one. All functions are local. Private names of Lightning and Transformers stay
+in `callbacks/`, beside the checks of their versions.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+from operator import attrgetter, methodcaller
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils._pytree import tree_map_only as tree_map_only
+from torch.utils.data._utils import worker
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+# Autograd
+
+tensor_version = attrgetter("_version")
+"""Returns the counter that every in-place change of a tensor increments."""
+saved_divisor = attrgetter("_saved_other")
+"""Returns the divisor that the autograd node of a division has saved."""
+
+
+def backward_pass_id() -> int | None:
+    """Return the id of the backward pass that is calling, or None outside of one."""
+    task = torch._C._current_graph_task_id()
+    return None if task == -1 else task
+
+
+def current_autograd_node() -> Any:
+    """Return the autograd node that is being executed, or None."""
+    return torch._C._current_autograd_node()
+
+
+def queue_backward_callback(callback: Callable[[], None]) -> None:
+    """Run `callback` when the current backward pass has finished."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def backward_roots(frame: FrameType) -> tuple[Tensor, ...] | None:
+    """Return the tensors that `backward()` was called on, if `frame` is the engine's entry."""
+    is_entry = frame.f_code.co_name == "_engine_run_backward"
+    return tuple(frame.f_locals.get("t_outputs", ())) if is_entry else None
+
+
+def is_sum_reduction(node: Any) -> bool:
+    """Return True for the autograd node of a loss with `reduction="sum"`."""
+    return getattr(node, "_saved_reduction", None) == 2  # at::Reduction::Sum
+
+
+def node_output_shape(node: Any) -> tuple[int, ...]:
+    """Return the shape of an autograd node's forward output, or () where torch hides it."""
+    metadata = getattr(node, "_input_metadata", None)
+    return tuple(metadata[0].shape) if metadata else ()
+
+
+def inside_func_transform() -> bool:
+    """Return True inside a transform of `torch.func`, such as `vmap` or `grad`."""
+    return torch._C._functorch.peek_interpreter_stack() is not None
+
+
+# Modules
+
+BatchNormBase = _BatchNorm
+SINGLE_SAMPLE_ERROR = "more than 1 value per channel"
+"""Part of the ValueError with which batch normalisation rejects a single sample."""
+MODULE_CALL_CODE = nn.Module._call_impl.__code__
+"""The code of the frame that is on the stack while any module's `forward` runs."""
+COMPILE_WRAPPER_CHILD = "_orig_mod"
+"""The attribute under which the result of `torch.compile(module)` holds the module."""
+parameter_dict = attrgetter("_parameters")
+"""Returns a module's own dictionary of parameters, including those that are None."""
+buffer_dict = attrgetter("_buffers")
+"""Returns a module's own dictionary of buffers, including those that are None."""
+child_dict = attrgetter("_modules")
+"""Returns a module's dictionary of children, without calling a wrapper's `__getattr__`."""
+non_persistent_buffers = attrgetter("_non_persistent_buffers_set")
+"""Returns the names of a module's buffers that `state_dict()` leaves out."""
+forward_pre_hooks = attrgetter("_forward_pre_hooks")
+"""Returns a module's forward pre-hooks by their id."""
+pruned_tensor_name = attrgetter("_tensor_name")
+"""Returns the name of the parameter that a hook of `torch.nn.utils.prune` masks."""
+
+
+def share_buffers(source: nn.Module, target: nn.Module) -> None:
+    """Make `target` use the buffers of `source`, including those that are registered later."""
+    target._buffers = source._buffers
+    target._non_persistent_buffers_set = source._non_persistent_buffers_set
+
+
+# Tensors, compiler and devices
+
+
+def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the indices and values of a sparse COO tensor without coalescing it."""
+    return tensor._indices(), tensor._values()
+
+
+def local_tensor(tensor: Tensor) -> Tensor:
+    """Return this rank's shard of a DTensor without an autograd node; other tensors unchanged."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
+def compiler_is_loaded() -> bool:
+    """Return True if `torch.compile` may have been used. Loading the compiler takes seconds."""
+    return "torch._dynamo" in sys.modules
+
+
+def raise_recompile_limit(limit: int) -> None:
+    """Let `torch.compile` keep at least `limit` specialisations of one function."""
+    import torch._dynamo
+
+    torch._dynamo.config.cache_size_limit = max(limit, torch._dynamo.config.cache_size_limit)
+
+
+def has_cuda_kernel(operator: str) -> bool:
+    """Return True if an operator such as "aten::nonzero_static" has a CUDA kernel."""
+    return torch._C._dispatch_has_kernel_for_dispatch_key(operator, "CUDA")
+
+
+def gpu_uuid_from_nvml(index: int) -> str | None:
+    """Return a GPU's UUID from the driver, or None. Device properties lack it in torch 2.4."""
+    try:
+        uuids = torch.cuda._raw_device_uuid_nvml()
+        return uuids[torch.cuda._get_nvml_device_index(index)] if uuids else None
+    except (AttributeError, IndexError, OSError, RuntimeError):
+        return None
+
+
+# Optimizers
+
+GRAD_SCALER_FILE = "grad_scaler.py"
+"""The file of the frame that is on the stack while `GradScaler.step` calls an optimizer."""
+
+
+def has_step_hooks(optimizer: object) -> bool:
+    """Return True if `torch.optim.Optimizer.__init__` has run, so that hooks can be registered."""
+    return hasattr(optimizer, "_optimizer_step_post_hooks")
+
+
+def can_skip_step_on_device(optimizer: object) -> bool:
+    """Return True for a fused optimizer, which skips its step where `found_inf` is set."""
+    return getattr(optimizer, "_step_supports_amp_scaling", False)
+
+
+def has_lr_scheduler(optimizer: Any) -> bool:
+    """Return True if a learning-rate scheduler has been created for the optimizer."""
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+
+
+def mark_stepped(optimizer: Any) -> None:
+    """Keep schedulers from warning that they step before their optimizer."""
+    optimizer._opt_called = True
+
+
+# DataLoader
+
+LoaderIterator = _BaseDataLoaderIter
+INDEX_SAMPLER, GET_ITERATOR, NEXT_INDEX = "_index_sampler", "_get_iterator", "_next_index"
+"""Members that hpctrain overrides: the sampler that a loader iterates, the loader's method that
+creates an iterator, and the iterator's method that draws the indices of the next batch."""
+index_sampler = attrgetter(INDEX_SAMPLER)
+"""Returns the batch sampler of a loader or its iterator; the sampler if batching is off."""
+iterator_dataset = attrgetter("_dataset")
+"""Returns the data set of a loader's iterator."""
+iterator_workers = attrgetter("_num_workers")
+"""Returns the number of worker processes of a loader's iterator."""
+remaining_indices = attrgetter("_sampler_iter")
+"""Returns the iterator over the index batches that a loader's iterator has yet to draw."""
+
+
+def set_worker_info(**fields: Any) -> None:
+    """Make `torch.utils.data.get_worker_info()` return these fields in this process."""
+    worker._worker_info = worker.WorkerInfo(**fields)
+
+
+# torch.distributed
+
+remove_ddp_hooks = methodcaller("_remove_autograd_hooks")
+"""Removes the autograd hooks by which a DistributedDataParallel starts its all-reduces."""
+
+
+def active_ddp_module() -> Any:
+    """Return the DistributedDataParallel whose forward pass is running, or None."""
+    return nn.parallel.DistributedDataParallel._get_active_ddp_module()
+
+
+def ddp_comm_hooks(module: nn.Module) -> list[tuple[Any, Any]]:
+    """Return (hook, state) for each communication hook of a DDP; [] for other modules."""
+    return list(getattr(module, "_comm_hooks", ()))
+
+
+def is_ignored_by_ddp(parameter: Tensor) -> bool:
+    """Return True if the parameter was excluded from the all-reduce of DDP."""
+    return hasattr(parameter, "_ddp_ignored")
+
+
+def rebuilt_ddp_buckets(ddp: Any) -> list[Any] | None:
+    """Return DDP's gradient buckets, or None before it has rebuilt them after its first step."""
+    return ddp.reducer._get_zeros_like_grad_buckets() if ddp._has_rebuilt_buckets else None
+
+
+def rebuild_ddp_buckets(ddp: Any) -> None:
+    """Rebuild DDP's buckets in the order of the last backward pass. Collective."""
+    ddp._has_rebuilt_buckets = ddp.reducer._rebuild_buckets()
+
+
+def process_group_timeouts(group: Any) -> set[timedelta]:
+    """Return the timeouts of a process group's backends; one of another package may have none."""
+    backends = [group._get_backend(device) for device in group._device_types]
+    return {backend.options._timeout for backend in backends if hasattr(backend, "options")}

@@ -1,0 +1,199 @@
+"""Picks what a rank computes on and what carries its gradients: device, threads, transport."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Literal
+
+import numpy as np
+import torch
+
+from hpctrain.config_base import Train
+from hpctrain.errors import BackendError, ConfigError, say
+from hpctrain.transport import gpu_assignment
+from hpctrain.transport.communicator import Communicator
+
+
+def choose_device(
+    wanted: Literal["auto", "cpu", "cuda"], comm: Communicator, *, share: bool = False
+) -> torch.device:
+    """Collective. The CPU, or this rank's own GPU; the same kind on all ranks.
+
+    "auto" takes the GPUs wherever there are any: a node with too few of them is an error and not a
+    reason to train on its processor. Where torch cannot use those that are there, it says so.
+
+    Args:
+        wanted: `train.device`.
+        comm: All ranks.
+        share: `train.share_gpus`: ranks without a GPU of their own take one of another rank.
+
+    Raises:
+        BackendError: on all ranks, where one of them finds no GPU of its own, or one of Intel's.
+    """
+    if wanted == "cpu":
+        return torch.device("cpu")
+    node = comm.node()
+    seen = gpu_assignment.identities()
+    told = node.allgather_json((seen, gpu_assignment.nearest()))
+    own = gpu_assignment.share_out(*zip(*told, strict=True))[node.rank]
+    if own is None and share and seen:
+        own = node.rank % len(seen)
+    # (whether nobody sees a GPU, the first rank without one), each by its minimum.
+    found = np.array([not seen, comm.rank if own is None else comm.size], dtype=np.int32)
+    comm.allreduce(found, "min")
+    none_anywhere, without = found.tolist()
+    if wanted == "auto" and none_anywhere:
+        _explain_cpu(comm)
+        return torch.device("cpu")
+    if own is None or without < comm.size:
+        raise BackendError(
+            f'train.device = "{wanted}" needs a GPU for each rank, and rank {without} on '
+            f"{comm.topology.hosts[without]} finds none that is not another rank's. Start fewer "
+            'ranks per node, ask the scheduler for more GPUs, set train.device = "cpu", or let '
+            "ranks share GPUs with train.share_gpus = true"
+        )
+    device = torch.device("cuda", own)
+    torch.cuda.set_device(device)
+    return device
+
+
+def _explain_cpu(comm: Communicator) -> None:
+    """Collective. Say that GPUs stay unused, or refuse where a run was surely meant for them."""
+    told = comm.allgather_json((gpu_assignment.has_intel(), gpu_assignment.device_files()))
+    for host, (has_intel, files) in zip(comm.topology.hosts, told, strict=True):
+        if has_intel:
+            raise BackendError(f"{host} has {gpu_assignment.INTEL}; {gpu_assignment.ON_PROCESSORS}")
+        if gpu_assignment.are_intel(files) and comm.rank == 0:
+            say(f"training on processors: {host} has {gpu_assignment.INTEL}")
+        elif files and comm.rank == 0:
+            say(
+                f"training on processors: {host} has GPUs ({', '.join(files)}), and torch "
+                f"{torch.__version__} sees none. Ask the scheduler for them, and install a torch "
+                'built for them; or set train.device = "cpu"'
+            )
+        if files:
+            break
+
+
+def require_equal_gpus(comm: Communicator, device: torch.device, kind: str) -> None:
+    """Collective. Refuse GPUs of several models: they make other normal numbers of one seed.
+
+    Args:
+        comm: Ranks that must draw the same numbers.
+        device: This rank's.
+        kind: Of the regulariser that draws them.
+
+    Raises:
+        BackendError: on all ranks.
+    """
+    name = torch.cuda.get_device_name(device) if device.type == "cuda" else ""
+    names = sorted(set(comm.allgather_json(name)))
+    if len(names) > 1:
+        raise BackendError(
+            f'[[regulariser]] kind = "{kind}" needs the same random numbers on all ranks, and '
+            f"these GPUs draw different ones: {', '.join(names)}. Ask for GPUs of one model, or "
+            'set train.device = "cpu"'
+        )
+
+
+@contextmanager
+def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Iterator[None]:
+    """Local. How exactly, and how repeatably, a GPU computes.
+
+    With `fixed_shapes` cuDNN chooses its kernels by trying them, which it does anew for each shape.
+    What a run may leave as it is, and the number of threads, are afterwards as before.
+
+    Raises:
+        ConfigError: half precision, and nobody said that it is wanted on a CPU.
+    """
+    if train.precision != "float32" and train.device == "auto" and device.type == "cpu":
+        raise ConfigError(
+            f'train.precision = "{train.precision}" is for GPUs and this run is on the CPU; set it '
+            'to "float32", or say train.device = "cpu" with "bfloat16"'
+        )
+    deterministic, threads = torch.get_deterministic_debug_mode(), torch.get_num_threads()
+    tries = torch.backends.cudnn.benchmark
+    torch.backends.cudnn.benchmark = (tries or fixed_shapes) and not train.deterministic
+    if train.deterministic:
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # else its sums may differ
+        torch.use_deterministic_algorithms(True)
+    try:
+        with _tf32(allowed=train.precision != "float32"):
+            yield
+    finally:
+        torch.set_deterministic_debug_mode(deterministic)
+        torch.set_num_threads(threads)
+        torch.backends.cudnn.benchmark = tries
+
+
+@contextmanager
+def _tf32(*, allowed: bool) -> Iterator[None]:
+    """Allow or forbid TF32 inside the block, and restore the script's settings after it. Local.
+
+    Newer releases of torch have `fp32_precision` for each operation beside the two older switches,
+    and refuse to read an older switch that disagrees with it. So both kinds are set.
+    """
+    cudnn: Any = torch.backends.cudnn
+    operations: list[Any] = []
+    if hasattr(cudnn, "conv"):
+        mkldnn: Any = torch.backends.mkldnn
+        operations = [torch.backends.cuda.matmul, mkldnn.matmul, cudnn.conv, cudnn.rnn]
+    precisions = [operation.fp32_precision for operation in operations]
+    products, convolutions = "highest", True  # torch's defaults, which `fp32_precision` leaves
+    with suppress(RuntimeError):
+        products = torch.get_float32_matmul_precision()
+    with suppress(RuntimeError):
+        convolutions = cudnn.allow_tf32
+    torch.set_float32_matmul_precision("high" if allowed else "highest")
+    cudnn.allow_tf32 = allowed
+    for operation in operations:
+        operation.fp32_precision = "tf32" if allowed else "ieee"
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(products)
+        cudnn.allow_tf32 = convolutions
+        for operation, precision in zip(operations, precisions, strict=True):
+            operation.fp32_precision = "none"  # inherits from the backend, as it may have before
+            if operation.fp32_precision != precision:
+                operation.fp32_precision = precision
+
+
+def unused_speed(train: Train, device: torch.device) -> str | None:
+    """For people: what would make a run on a GPU faster; None where all is used. Local."""
+    if device.type == "cpu":
+        return None
+    keys = []
+    amd = torch.version.hip is not None
+    has_units = amd or torch.cuda.get_device_capability(device) >= (8, 0)  # of these formats
+    if train.precision == train.dtype == "float32" and has_units:
+        other = "" if amd else ' (or "tf32")'
+        keys.append(f'train.precision = "bfloat16"{other} for its matrix units')
+    if not train.compile:
+        keys.append("train.compile = true for fewer and larger kernels")
+    return "; ".join(keys) or None
+
+
+def describe_device(device: torch.device) -> str:
+    """For people: the device, and whether GPUs stay unused. Local."""
+    idle = device.type == "cpu" and torch.cuda.device_count() > 0
+    return f'{device} (there are GPUs: train.device = "auto" takes them)' if idle else str(device)
+
+
+def choose_threads(configured: int | None, comm: Communicator) -> int:
+    """Collective over the node. Torch threads of this rank, set and returned.
+
+    Without a setting: OMP_NUM_THREADS, else this rank's part of the cores that it may use. A
+    launcher may have bound ranks apart, or left all of them all cores of the job.
+    """
+    mine = sorted(os.sched_getaffinity(0))
+    cores_of_all = comm.node().allgather_json(mine)
+    if configured is None and "OMP_NUM_THREADS" in os.environ:
+        return torch.get_num_threads()
+    users = Counter(core for cores in cores_of_all for core in cores)
+    threads = configured or max(1, int(sum(1 / users[core] for core in mine) + 1e-6))
+    torch.set_num_threads(threads)
+    return threads

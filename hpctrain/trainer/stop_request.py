@@ -1,0 +1,242 @@
+"""Requests to stop early: signals, a deadline, a STOP file.
+
+A handler only sets a flag: it runs between any two instructions of the program, so that even a
+line of output in it can crash (a buffered writer entered twice). SIGUSR2 is never used: MPICH's
+launcher dies of it.
+
+The deadline rule. With `left` seconds to the earliest known end of the job, stop when
+
+    left <= budget
+    budget  = min(needed + reserve, max(total / 2, needed))
+    needed  = save_s + (2 + late) poll_s
+    reserve = save_s + min(60 s, total / 10)
+
+save_s: longest save so far; poll_s: longest time between two polls so far (a step, or an evaluation
+between two steps), twice because the ranks agree one step late; late: how many more steps they take
+to agree where there are several replicas; total: the time from the start of the process to its end.
+So normally the budget is twice a save, two steps and 60 s; a short walltime shrinks the reserves,
+at most half of it is given up, and what a save needs is always left.
+
+SLURM_JOB_END_TIME is that of the job's start. An operator may have given it more time since, and
+SLURM adds that of a suspension. So where it comes close, rank 0 asks SLURM, and decides alone.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from hpctrain.errors import BackendError, UsageError
+from hpctrain.transport.launcher_env import launch_from_environment
+
+NONE, STOP_FILE, DEADLINE, USR1, TERM, INT = range(6)
+"""Reasons, the most urgent last: the ranks agree on the maximum."""
+
+_DESCRIPTIONS = {
+    NONE: "not stopped",
+    STOP_FILE: "the STOP file (hpctrain stop)",
+    DEADLINE: "the deadline (--walltime or SLURM_JOB_END_TIME)",
+    USR1: "SIGUSR1",
+    TERM: "SIGTERM",
+    INT: "Ctrl-C (SIGINT)",
+}
+_SIGNALS = {signal.SIGUSR1: USR1, signal.SIGTERM: TERM, signal.SIGINT: INT}
+_FILE_EVERY_S = 2.0
+_RESERVE_S = 60.0
+_ASK_AHEAD_S = 30.0
+"""SLURM is asked so long before the run would stop; it has 20 s to answer."""
+
+
+def describe(code: int) -> str:
+    """A reason code in words, for a sentence like "stopped by ...". Local."""
+    return _DESCRIPTIONS[code]
+
+
+def budget_s(save_s: float, poll_s: float, total_s: float, late: int = 0) -> float:
+    """Seconds before the deadline at which to stop; the module's docstring has the rule. Local."""
+    needed = save_s + (2 + late) * poll_s
+    reserve = save_s + min(_RESERVE_S, total_s / 10)
+    return min(needed + reserve, max(total_s / 2, needed))
+
+
+def process_start_s() -> float:
+    """When this process started, in seconds since the epoch. Local.
+
+    Before Python and torch were imported, which takes up to a minute on a parallel file system.
+    Where there is no /proc: now.
+    """
+    try:
+        ticks = int(Path("/proc/self/stat").read_text().rsplit(")", 1)[1].split()[19])
+        uptime_s = float(Path("/proc/uptime").read_text().split()[0])
+    except (OSError, ValueError, IndexError):
+        return time.time()
+    return time.time() - max(uptime_s - ticks / os.sysconf("SC_CLK_TCK"), 0.0)
+
+
+HELD = "HPCTRAIN_SIGNAL_HELD"
+"""Tells the program that `hpctrain run` starts that SIGUSR1 is blocked, and may wait for it."""
+
+
+_early = NONE
+
+
+def note_early_signals() -> None:
+    """From here on SIGUSR1 does not kill; a `StopRequest` made later knows of it. Local.
+
+    The first thing that a program does: schedulers send the signal up to a minute early, and to
+    load torch and start MPI takes its time.
+    """
+    signal.signal(signal.SIGUSR1, _note)
+
+
+def note_while_loading(environment: Mapping[str, str] = os.environ) -> None:
+    """The same for a script that imports hpctrain, under a launcher or in a batch job. Local.
+
+    A handler of the script's own stays, and one that it sets later takes this one's place.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return
+    launch = launch_from_environment(environment)
+    started = HELD in environment or launch.under_batch or launch.family != "none"
+    if started and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+        note_early_signals()
+    if HELD in environment:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+
+
+def hold_for_script() -> None:
+    """SIGUSR1 waits until the program that this process becomes imports hpctrain. Local."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    os.environ[HELD] = "1"
+    if _early:
+        os.kill(os.getpid(), signal.SIGUSR1)
+
+
+def _note(number: int, frame: FrameType | None) -> None:
+    global _early
+    _early = USR1
+
+
+class StopRequest:
+    """Watches for reasons to stop; use it in a `with` block, which restores the old handlers.
+
+    The first SIGUSR1, SIGTERM or Ctrl-C asks; a second Ctrl-C kills at once. Outside of the main
+    thread (ranks as threads) Python allows no handlers; deadline and STOP file are still watched.
+
+    Args:
+        walltime_s: `--walltime`, from the start of the process; None for no limit.
+        stop_file: on rank 0 the run folder's STOP file, None on the others.
+        environment: where rank 0 looks up SLURM_JOB_END_TIME (seconds since the epoch).
+
+    Raises:
+        UsageError: walltime_s is not positive.
+    """
+
+    def __init__(
+        self,
+        walltime_s: float | None = None,
+        stop_file: Path | None = None,
+        *,
+        environment: Mapping[str, str] = os.environ,
+        start_s: float | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        if walltime_s is not None and walltime_s <= 0:
+            raise UsageError(f"--walltime {walltime_s:g}: must be more than 0 seconds, e.g. 30m")
+        self._clock = clock
+        self._start_s = process_start_s() if start_s is None else start_s
+        self._walltime_end_s = math.inf if walltime_s is None else self._start_s + walltime_s
+        slurm_end = environment.get("SLURM_JOB_END_TIME", "")
+        known = stop_file is not None and slurm_end.isdigit() and int(slurm_end) > 0
+        self._slurm_end_s = float(slurm_end) if known else math.inf
+        self._job = environment.get("SLURM_JOB_ID", "")
+        self._asked_s = math.inf
+        """The end that SLURM was last asked about."""
+        self._stop_file = stop_file
+        self._signalled = _early
+        self._found = NONE
+        self._stop_file_seen = False
+        self._poll_s = 0.0
+        self._last_poll_s: float | None = None
+        self._left = threading.Event()
+        self._old: dict[signal.Signals, Any] = {}
+
+    def __enter__(self) -> StopRequest:
+        if threading.current_thread() is threading.main_thread():
+            for number in _SIGNALS:
+                self._old[number] = signal.signal(number, self._handle)
+        if self._stop_file:
+            # A look at a shared file system can take seconds: none of them in the training loop.
+            threading.Thread(target=self._look_on, name="stop file", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._left.set()
+        for number, handler in self._old.items():
+            # None: a handler that was not installed from Python and cannot be put back from it.
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+        self._old.clear()
+
+    def poll(self, save_s: float, late: int = 0) -> int:
+        """The most urgent reason seen so far on this rank, to be max-reduced. Local.
+
+        Call once per step. `save_s` and `late` are those of the deadline rule.
+        """
+        now = self._clock()
+        if self._last_poll_s is not None:
+            self._poll_s = max(self._poll_s, now - self._last_poll_s)
+        self._last_poll_s = now
+        if math.isfinite(end_s := self.end_s):
+            total_s = max(end_s - self._start_s, 0.0)
+            spare_s = end_s - now - budget_s(save_s, self._poll_s, total_s, late)
+            if end_s == self._slurm_end_s != self._asked_s and spare_s <= _ASK_AHEAD_S:
+                self._asked_s = end_s
+                threading.Thread(target=self._ask_slurm, name="ask SLURM", daemon=True).start()
+            if spare_s <= 0:
+                self._found = max(self._found, DEADLINE)
+        if self._stop_file_seen:
+            self._found = max(self._found, STOP_FILE)
+        return max(self._found, self._signalled)
+
+    def is_last_chance(self, save_s: float) -> bool:
+        """Return whether half of the reserve is used up, so that the save must begin now. Local."""
+        total_s = max(self.end_s - self._start_s, 0.0)
+        needed_s = save_s + 2 * self._poll_s
+        limit_s = (needed_s + budget_s(save_s, self._poll_s, total_s)) / 2
+        return self.end_s - self._clock() <= limit_s
+
+    @property
+    def end_s(self) -> float:
+        """When the job ends, in seconds since the epoch; inf if nobody said."""
+        return min(self._walltime_end_s, self._slurm_end_s)
+
+    def _ask_slurm(self) -> None:
+        from hpctrain.runs.schedulers.slurm import Slurm  # `import hpctrain` loads this file
+
+        with suppress(BackendError):  # then what it said at the start counts
+            self._slurm_end_s = self._clock() + Slurm().left_s(self._job)
+
+    def _look_on(self) -> None:
+        assert self._stop_file is not None
+        while not os.path.exists(self._stop_file):
+            if self._left.wait(_FILE_EVERY_S):
+                return
+        self._stop_file_seen = True
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        global _early
+        code = _SIGNALS[signal.Signals(number)]
+        if code == INT and self._signalled == INT:
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            os.kill(os.getpid(), signal.SIGINT)
+        self._signalled = max(self._signalled, code)
+        if code != INT:  # the process is to end, and not only this one of a script's runs
+            _early = code

@@ -1,0 +1,125 @@
+"""Reads the Python stacks of other threads safely, and finds where a thread waits.
+
+In Python 3.11, creating the frame object of another thread can start a garbage collection. A
+finalizer may then release the GIL, the other thread returns from that frame, and the new object
+points into freed memory (CPython issue 106883). Read foreign stacks through `thread_stacks` only.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from types import FrameType
+
+_COMMUNICATING = (
+    "hpctrain.transport.",
+    "hpctrain.exchange.topk.bucket_pipeline",
+    "horovod.",
+    "torch.distributed.distributed_c10d",
+)
+"""Modules in which a thread waits for other ranks; top-k's pipeline has a communication thread."""
+_WAITS_FOR_DISK = "hpctrain.transport.private_tmpdir"
+_BACKWARD = "torch.autograd.graph"
+_DDP_WAITS = (_BACKWARD, "torch.nn.parallel.distributed")
+"""Modules from which DistributedDataParallel enters its collectives, which run in C++."""
+_UNINFORMATIVE = frozenset(sys.stdlib_module_names - {"__main__"} | {"torch", "numpy"})
+_LOOP_WRAPPERS = "hpctrain.custom_loop."
+
+_READING = threading.Lock()
+# A child that is forked during a read, such as a DataLoader worker, would never collect garbage.
+os.register_at_fork(
+    before=_READING.acquire, after_in_parent=_READING.release, after_in_child=_READING.release
+)
+
+
+def thread_stacks() -> dict[int, list[FrameType]]:
+    """Return the frames of every thread by its identifier, innermost frame first. Local.
+
+    The caller's stack starts above the caller's own frame. That frame would form a reference cycle
+    with the result, and keep a step's gradients alive until the next garbage collection.
+    """
+    with _READING:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            frames: dict[int, FrameType | None] = {**sys._current_frames()}
+            frames[threading.get_ident()] = sys._getframe(1).f_back
+            return {thread: _outwards(frame) for thread, frame in frames.items()}
+        finally:
+            if was_enabled:
+                gc.enable()
+
+
+def locate(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
+    """Find out whether a thread waits for other ranks, and at which line of code it is. Local.
+
+    On a GPU, the hooks of a backward pass run in threads of torch, which count as this thread.
+
+    Args:
+        thread: `threading.get_ident()` of the thread.
+        uses_ddp: Count the backward pass itself as waiting, since DDP's all-reduce is inside it.
+
+    Returns:
+        Whether it waits, and "file:line function". That is the caller of the communication, or else
+        the innermost frame outside the standard library and torch.
+    """
+    stacks = thread_stacks()
+    stack = stacks.get(thread, [])
+    waits, line = _describe(stack)
+    if waits:
+        return waits, line
+    if uses_ddp and stack and _module(stack[0]) in _DDP_WAITS:
+        return True, line
+    if any(_module(frame) == _BACKWARD for frame in stack):
+        python_threads = {
+            known.ident
+            for known in threading.enumerate()
+            if not isinstance(known, threading._DummyThread)
+        }
+        for ident in stacks.keys() - python_threads:
+            if (hook := _describe(stacks[ident]))[0]:
+                return hook
+    return waits, line
+
+
+def _outwards(frame: FrameType | None) -> list[FrameType]:
+    frames = []
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back
+    return frames
+
+
+def _describe(stack: Sequence[FrameType]) -> tuple[bool, str]:
+    waits = False
+    callers: list[FrameType] = []
+    for frame in stack:
+        module = _module(frame)
+        if module.startswith(_COMMUNICATING) and module != _WAITS_FOR_DISK:
+            waits, callers = True, []
+        elif not (module.partition(".")[0] in _UNINFORMATIVE or module.startswith(_LOOP_WRAPPERS)):
+            callers.append(frame)
+    if not callers:
+        return waits, "?"
+    line = _line(callers[0])
+    if _is_library(callers[0]):
+        script = next((frame for frame in callers if not _is_library(frame)), None)
+        if script is not None and not _module(callers[0]).startswith("hpctrain."):
+            line += f", called from {_line(script)}"
+    return waits, line
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def _is_library(frame: FrameType) -> bool:
+    return "-packages" in frame.f_code.co_filename or _module(frame).startswith("hpctrain.")
+
+
+def _line(frame: FrameType) -> str:
+    return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno} {frame.f_code.co_name}"

@@ -1,0 +1,129 @@
+"""Names the state that a stop has lost, and what to write so that it is saved."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from hpctrain.verify.state_snapshot import Leaf, Snapshot, distance
+
+_ORDER = ("object", "hook", "generator", "attribute", "variable", "data")
+_SHOWN = 5
+
+
+class Lost(NamedTuple):
+    """A value that differs after a resume."""
+
+    path: str
+    straight: Leaf
+    resumed: Leaf
+    is_constant: bool = False
+    """Whether training does not change it, so that each start creates it differently."""
+    is_index: bool = False
+    """Whether it is a count that exists only inside the loop, as that of `enumerate`."""
+
+    @property
+    def name(self) -> str:
+        """The path as the script would write it."""
+        return f"len({self.path[:-10]})" if self.path.endswith(".__len__()") else self.path
+
+    def __str__(self) -> str:
+        return (
+            f"{self.name} is {self.resumed.value.text} after the resume, and "
+            f"{self.straight.value.text} without the stop"
+        )
+
+
+def differing(straight: Snapshot, resumed: Snapshot, tolerance: float = 0.0) -> list[Lost]:
+    """Return the values that both snapshots have, and that differ. Local."""
+    return [
+        Lost(path, leaf, resumed[path])
+        for path, leaf in straight.items()
+        if path in resumed
+        and distance(leaf.value, resumed[path].value) > tolerance
+        and not path.endswith(".defaults.__len__()")  # an optimizer's load adds a default
+    ] + [  # a variable that starts as None, and holds a container or an object later
+        Lost(path, inner._replace(value=inner.value._replace(text="set")), leaf)
+        for path, leaf in resumed.items()
+        if leaf.value.exact is None and (inner := straight.get(f"{path}.__len__()"))
+    ]
+
+
+def one_per_owner(lost: Iterable[Lost]) -> list[Lost]:
+    """Keep one value of each owner, the likeliest causes first. Local."""
+
+    def place(one: Lost) -> tuple[int, bool, bool, bool]:
+        leaf = one.straight
+        return (
+            _ORDER.index(leaf.kind),
+            one.is_index,
+            one.name != one.path,
+            leaf.is_array == (leaf.kind == "object"),
+        )
+
+    found: dict[str, Lost] = {}
+    for one in sorted(lost, key=place):
+        is_single = one.straight.kind in ("attribute", "data") and "[" not in one.path
+        found.setdefault(one.path if is_single else one.straight.owner, one)
+    return [*found.values()]
+
+
+def listed(lost: list[Lost]) -> str:
+    """Describe the first few, each with both values. Local."""
+    more = ", ".join(one.name for one in lost[_SHOWN : 4 * _SHOWN])
+    return "; ".join(map(str, lost[:_SHOWN])) + (f"; {more} differ too" if more else "")
+
+
+def remedies(lost: list[Lost]) -> str:
+    """Say what to write for the first few. Local."""
+    names: dict[str, list[str]] = {}
+    for one in lost[:_SHOWN]:
+        names.setdefault(_remedy(one), []).append(
+            one.name if one.straight.kind != "variable" else one.straight.owner
+        )
+    return "; ".join(text.replace("{names}", ", ".join(some)) for text, some in names.items())
+
+
+def _remedy(lost: Lost) -> str:
+    owner, kind = lost.straight.owner, lost.straight.kind
+    keyword = (re.findall(r"[A-Za-z_]\w*", owner) or ["state"])[-1]
+    if lost.is_constant:
+        return (
+            "create {names} from a fixed seed and in a fixed order, since every start does so anew"
+        )
+    if kind == "hook":
+        return f"give track the state of the communication hook of {owner}: track(..., hook=state)"
+    if kind == "data":
+        return (
+            "derive {names} from the epoch, as set_epoch(epoch) does, or give its class "
+            "state_dict() and load_state_dict() and pass the object to track"
+        )
+    if kind == "attribute":
+        return (
+            f"make {{names}} part of {owner}.state_dict() (in a module: a persistent buffer, or "
+            "get_extra_state), or set it at the start of every epoch"
+        )
+    if lost.straight.given:
+        return (
+            f"{owner} is given to track: let its load_state_dict() restore all of its state, and "
+            "do not replace or reset it after track"
+        )
+    if kind == "object":
+        return f"add {keyword}={owner} to track(...), and create {owner} before that call"
+    if kind == "generator":
+        return f"add {keyword}={owner} to track(...), which saves a random generator"
+    inside = lost.path.removeprefix(owner)
+    if inside.startswith("['"):
+        return f"add {keyword}={owner} to track(...), which saves a dictionary"
+    if inside.startswith(".") and inside != ".__len__()":
+        return (
+            f"give the class of {owner} a state_dict() and a load_state_dict(), and add "
+            f"{keyword}={owner} to track(...)"
+        )
+    if lost.is_index:
+        return "if {names} counts an epoch's batches: enumerate(loader, loader.first_batch)"
+    return (
+        "keep {names} in a dictionary that the loop reads and writes, and add it: "
+        "track(..., state=state)"
+    )

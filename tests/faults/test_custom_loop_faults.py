@@ -1,0 +1,92 @@
+"""A script of one's own under mpirun: it stops, goes on to the last bit, and fails as a whole."""
+
+from __future__ import annotations
+
+import sys
+import time
+
+import pytest
+
+from hpctrain.errors import EXIT_STOPPED
+from hpctrain.runs import status_text
+from hpctrain.runs.status import read_status
+from tests.faults.conftest import HANGS_S
+
+SCRIPT = """
+import os, time, torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+import hpctrain
+
+torch.manual_seed(0)
+inputs = torch.randn(400, 8)
+loader = DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True)), 20, shuffle=True)
+model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.3), nn.Linear(8, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+loader = hpctrain.share(loader)
+sync = hpctrain.attach(model, optimizer)
+sync.track(loader=loader)
+for _epoch in sync.epochs(4):
+    for x, y in loader:
+        optimizer.zero_grad()
+        (model(x) - y).square().mean().backward()
+        optimizer.step()
+        time.sleep(float(os.environ["PAUSE"]))
+if hpctrain.rank() == 0:
+    print("weights", model[0].weight.tolist())
+"""
+
+
+def test_stopped_and_started_again_it_ends_the_same(start_ranks, run_ranks, tmp_path):
+    script, parts = tmp_path / "train.py", tmp_path / "parts"
+    script.write_text(SCRIPT)
+    whole = run_ranks(2, script, env={"HPCTRAIN_OUT": str(tmp_path / "whole"), "PAUSE": "0"})
+    assert whole.returncode == 0, whole.stderr
+    words = ("-m", "hpctrain", "run", "--out", parts, "--", sys.executable, script)
+    first = start_ranks(2, *words, env={"PAUSE": "0.1"})
+    while first.poll() is None and not read_status(parts):
+        time.sleep(0.1)
+    (parts / "STOP").touch()
+    _, said = first.communicate(timeout=HANGS_S)
+    assert first.returncode == EXIT_STOPPED, said
+    assert 0 < read_status(parts).step < 80
+    assert "the same command goes on" in said
+    second = run_ranks(2, *words, env={"PAUSE": "0"})
+    assert second.stdout == whole.stdout
+    assert read_status(parts).state == "complete"
+
+
+ALONE = """
+import sys, torch, hpctrain
+model = torch.nn.Linear(2, 1)
+sync = hpctrain.attach(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for step in range(10**9):
+    if step == 5 and sync.rank == 1:
+        sys.exit(3)
+    model(torch.ones(1, 2)).sum().backward()
+"""
+
+
+def test_a_rank_that_leaves_with_an_error_ends_all(run_ranks):
+    done = run_ranks(2, "-c", ALONE)
+    assert done.returncode == 3, done.stderr
+    assert "exits with code 3 while other ranks go on" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("which", "does", "code", "said"),
+    [
+        ("sync.rank == 1", "raise SystemExit('no more data')", 1, "rank 1: exits with code 1"),
+        ("sync.rank == 1", "[][3]", 70, "rank 1: IndexError: list index out of range"),
+        ("True", "raise SystemExit(3)", 3, ""),
+    ],
+)
+def test_a_script_that_ends_in_its_loop_has_failed(which, does, code, said, run_ranks, tmp_path):
+    """Also by `raise SystemExit`, of which Python tells nobody; and any rank's end is kept."""
+    script, run = tmp_path / "train.py", tmp_path / "run"
+    ends = f"        if _epoch == 1 and {which}: {does}\n        optimizer.zero_grad()"
+    script.write_text(SCRIPT.replace("        optimizer.zero_grad()", ends))
+    done = run_ranks(2, script, env={"HPCTRAIN_OUT": str(run), "PAUSE": "0"})
+    found = read_status(run)
+    assert (done.returncode, found.exit_code, found.state) == (code, code, "failed"), done.stderr
+    assert said in status_text.status(run)

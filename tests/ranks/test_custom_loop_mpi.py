@@ -1,0 +1,35 @@
+"""`hpctrain.attach` around loops as people write them, over MPI and Horovod."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from contract.custom_loops import LOOPS, ends_where_one_process_ends
+
+from benchmarks.correctness.example_scripts import SCRIPTS, distance
+from hpctrain.exchange import Dense
+
+pytestmark = pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
+
+
+def check_all(comm, backend):
+    for loop in LOOPS:
+        exchange = Dense(dense_backend=backend, bucket_mib=1e-4)
+        ends_where_one_process_ends(comm, loop, exchange=exchange)
+
+
+@pytest.mark.ranks(3)
+def test_ranks_end_where_one_process_ends(comm):
+    check_all(comm, "mpi")
+
+
+@pytest.mark.ranks(2)
+def test_over_horovod_too(comm):
+    check_all(comm, "horovod")
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
+def test_the_examples_of_scripts_do_too(script, rank_tmp_path, monkeypatch):
+    monkeypatch.chdir(rank_tmp_path)
+    assert distance(script, torch.float64) < 1e-9

@@ -1,0 +1,47 @@
+"""`hpctrain check --ranks N`: what each rank will need, without MPI."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from hpctrain.analysis.memory_estimate import memory_need
+from hpctrain.config.loader import from_mapping
+from hpctrain.errors import BackendError, DataError
+
+RUN = {
+    "data": {"kind": "digits"}, "model": {"kind": "mlp", "widths": [1000, 1000]},
+    "optimiser": {"kind": "adamw"}, "lr": {"base": 0.01}, "train": {"steps": 1},
+}  # fmt: skip
+PARAMETERS_MB = 4e-6 * (64 * 1000 + 1000 + 1000**2 + 1000 + 10 * 1000 + 10)
+
+
+def parts(**more):
+    text = memory_need(from_mapping(RUN | more), 4)[0]
+    assert "on each of 4 ranks" in text
+    return {name: float(mb) for name, mb in re.findall(r"(\w+) ([\d.]+) MB", text)}
+
+
+def test_parts_are_those_of_the_formula():
+    found = parts()
+    assert found["parameters"] == found["gradients"] == pytest.approx(PARAMETERS_MB, abs=0.1)
+    assert found["optimiser"] == pytest.approx(2 * PARAMETERS_MB, abs=0.1)
+    sharded = parts(optimiser={"kind": "adamw", "sharded": True})
+    assert sharded["optimiser"] == pytest.approx(PARAMETERS_MB / 2, abs=0.1)
+
+
+def test_a_run_that_repeats_a_plan_has_its_needs_told_too(tmp_path):
+    (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 32}')
+    plan = {"kind": "replay", "plan": str(tmp_path / "plan"), "batch_global": 32}
+    assert parts(batch=plan)["parameters"] == pytest.approx(PARAMETERS_MB, abs=0.1)
+
+
+def test_missing_data_are_named_as_in_a_run():
+    with pytest.raises(DataError, match="not found"):
+        parts(data={"kind": "idx", "folder": "nowhere"})
+
+
+def test_a_model_that_does_not_fit_here_is_told_as_in_a_run():
+    with pytest.raises(BackendError, match="the memory of the node does not suffice"):
+        parts(model={"kind": "mlp", "widths": [10**15]})

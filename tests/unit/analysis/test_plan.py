@@ -1,0 +1,215 @@
+"""`hpctrain plan`: what one rank does as one of many, and what that takes on all their clocks."""
+
+from __future__ import annotations
+
+import json
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+from hpctrain.analysis.plan import planner
+from hpctrain.analysis.plan.communication_trace import Call, CallTrace, Event, Groups
+from hpctrain.analysis.plan.cost_model import Link, Network, parse_link, read_doctor
+from hpctrain.analysis.plan.fake_communicator import Mirror
+from hpctrain.analysis.plan.planner import METHODS, Forecast, best, most_useful
+from hpctrain.analysis.plan.simulate import TracedStep, replay
+from hpctrain.cli.main import app
+from hpctrain.config.loader import load
+from hpctrain.errors import UsageError
+from hpctrain.exchange.topk.sparse_reduce_scatter import Cyclic
+from hpctrain.transport.threads import run_threads
+
+OTHERS = {
+    "auto": ('exchange.kind="auto"',),
+    "delayed": ('exchange.kind="delayed"',),
+    "powersgd": ('exchange.kind="powersgd"',),
+    "quantise": ('exchange.kind="quantise"',),
+    "sharded": ('exchange.kind="dense"', "optimiser.sharded=true"),
+    "average": ('exchange.kind="none"', 'sync=[{kind="average"}]'),
+    "elastic": ('exchange.kind="none"', 'sync=[{kind="elastic"}]'),
+    "leaders of nodes": (
+        'exchange.kind="dense"',
+        'exchange.scope="node"',
+        'sync=[{kind="leader"}]',
+    ),
+}
+NETWORK = Network(Link(1e-6, 5e9), Link(5e-5, 1.25e8), 2)
+
+
+@pytest.mark.parametrize("name", [*METHODS, *OTHERS])
+def test_a_node_sends_what_it_sends_among_others(name, monkeypatch):
+    """The bytes that four ranks count on two nodes are those that one rank foretells alone."""
+    counted: dict[int, list[int]] = {}
+
+    def noting(session, *step):
+        counted.setdefault(session.comm.rank, []).append(session.comm.ledger.bytes_sent_inter)
+        return take_step(session, *step)
+
+    take_step = planner.take_step
+    monkeypatch.setattr(planner, "take_step", noting)
+    loaded = planner.as_trial(load(None, (METHODS | OTHERS)[name]), 64)
+    run_threads(
+        4, lambda comm: planner.try_steps(loaded, comm, CallTrace()), node_of=[0, 0, 1, 1],
+        only_waits=True,
+    )  # fmt: skip
+    # From the first step that counts to the last one.
+    steps = len(counted[0]) - 1 - planner.WARM_UP
+    real = sum(sent[-1] - sent[planner.WARM_UP] for sent in counted.values()) / 2
+
+    trace = CallTrace()
+    mirror = Mirror.of_nodes(2, 2, trace)
+    traced, held, _ = planner.try_steps(loaded, mirror, trace)
+    assert replay(traced[:steps], trace.calls, 4, NETWORK).node_bytes == pytest.approx(
+        real, rel=0.02
+    )
+    assert held > 0
+
+
+def test_positions_in_its_part_exist_in_every_other():
+    """What it takes for another node's message is applied at that node's part."""
+    mirror = Mirror.of_nodes(5, 2, CallTrace())
+    parts, n = Cyclic(1013, 5), 1013
+    assert parts.length(0) > parts.length(4)
+    last = np.array([parts.length(mirror.topology.node_of[mirror.rank]) - 1])
+    assert all(parts.outside(part, last)[0] < n for part in range(5))
+
+
+def event(call: int, begins: bool, thread: int, at_s: float) -> Event:
+    return Event(call, begins, thread, at_s, at_s)
+
+
+def test_what_runs_beside_backward_is_hidden_and_the_rest_is_waited_for():
+    everyone = Groups(np.zeros(2, np.intp), np.arange(2))
+    # A sum of 1.25 MB takes 10 ms at 1 Gbit/s, and two latencies.
+    calls = [Call("sum", 1_250_000, everyone)] * 2
+    step_s = 0.010 + 2 * 5e-5
+
+    def took(*asked_s: float) -> float:
+        events = [event(n, True, 7, at_s) for n, at_s in enumerate(asked_s)]
+        events += [event(n, False, 1, 0.1) for n in range(len(asked_s))]
+        step = TracedStep(events, 1, 0.0, 0.1)
+        return replay([step], calls, 2, NETWORK).seconds
+
+    assert took(0.02) == pytest.approx(0.1)
+    assert took(0.099) == pytest.approx(0.099 + step_s)
+    assert took(0.099, 0.1) == pytest.approx(0.099 + 2 * step_s, rel=1e-3), "one link for both"
+
+
+def test_many_ranks_wait_for_the_slowest():
+    def took(ranks: int) -> float:
+        everyone = Groups(np.zeros(ranks, np.intp), np.arange(ranks))
+        steps = [
+            TracedStep([event(n, True, 1, own_s), event(n, False, 1, own_s)], 1, 0.0, own_s)
+            for n, own_s in enumerate([0.1, 0.1, 0.11, 0.09] * 5)
+        ]
+        network = Network(Link(0.0, 1e12), Link(0.0, 1e12), 1)
+        return replay(steps, [Call("barrier", 0, everyone)] * 20, ranks, network).seconds
+
+    assert took(1) == pytest.approx(2.0, rel=0.03)
+    assert took(10_240) == pytest.approx(2.2, rel=0.01)
+
+
+def test_groups_are_cut_as_communicators_are():
+    trace = CallTrace()
+    world = Mirror.of_nodes(3, 2, trace)
+    node, cross = world.node(), world.cross()
+    assert (node.size, cross.size, cross.topology.n_nodes) == (2, 3, 3)
+    node.barrier()
+    cross.barrier()
+    inside, across = (call.groups for call in trace.calls)
+    assert (inside.size, inside.nodes, inside.abreast) == (2, 1, 1)
+    assert (across.size, across.nodes, across.abreast) == (3, 3, 2)
+    clocks = np.array([1.0, 2, 3, 4, 5, 6])
+    assert inside.latest(clocks).tolist() == [2, 2, 4, 4, 6, 6]
+    assert across.latest(clocks).tolist() == [5, 6, 5, 6, 5, 6]
+
+
+@pytest.mark.parametrize(
+    ("length", "noise", "steps"),
+    [
+        ("train.epochs=10", 100.0, [230, 130]),
+        ("train.steps=230", 100.0, [230, 130]),
+        ("train.steps=230", None, [230, 230]),
+        ("train.samples=64", None, [1, 1]),  # shorter than the trial
+    ],
+)
+def test_steps_of_the_whole_run(length, noise, steps, monkeypatch):
+    """An epoch of 1,438 samples has 23 steps of 64 or 6 of 256, its short last one with them.
+
+    Noise asks for (B_S + B) / (B_S + first) times the samples, however the length is given.
+    """
+    monkeypatch.setattr(planner, "METHODS", {})
+    question = planner.Question([1], 1, [64, 256], noise)
+    settings = ["model.kind=mlp", "model.widths=[8]", length]
+    found = planner.forecasts(None, settings, question, NETWORK, print)
+    assert [one.run_s / one.step_s for one in found] == pytest.approx(steps)
+
+
+@pytest.mark.parametrize("kind", ["adabatch", "replay"])
+def test_the_batch_that_was_asked_for_is_tried_whatever_the_policy(kind, monkeypatch, tmp_path):
+    taken = []
+
+    def noting(session, batch, *step):
+        taken.append(batch.batch_global)
+        return take_step(session, batch, *step)
+
+    take_step = planner.take_step
+    monkeypatch.setattr(planner, "take_step", noting)
+    monkeypatch.setattr(planner, "METHODS", {})
+    (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 64}')
+    more = {"adabatch": "batch_max=128", "replay": f'plan="{tmp_path}/plan"'}[kind]
+    settings = ["model.kind=mlp", f'batch={{kind="{kind}",batch_global=64,{more}}}']
+    question = planner.Question([1], 1, [512])
+    assert len(list(planner.forecasts(None, settings, question, NETWORK, print))) == 1
+    assert set(taken) == {512, 1438 % 512}
+
+
+def test_links_as_people_give_them(tmp_path):
+    assert parse_link("25gbit,2us").between == Link(2e-6, 25e9 / 8)
+    assert parse_link("100 Mbit").between.bytes_per_s == 12.5e6
+    for wrong in ("25", "gbit", "25gbit,fast", "0gbit", "25gbit,2ms"):
+        with pytest.raises(UsageError, match="give a rate, as in 25gbit"):
+            parse_link(wrong)
+    file = tmp_path / "doctor.json"
+    seconds = {"8": 1e-4, str(1 << 20): 0.01, str(4 << 20): 0.04}
+    finding = {"check": "allreduce_cross", "values": {"ranks": 2, "seconds": seconds}}
+    file.write_text(json.dumps({"nodes": 2, "findings": [finding]}))
+    found = read_doctor(file)
+    assert (found.nodes, found.between.latency_s) == (2, 1e-4)
+    assert found.between.bytes_per_s == pytest.approx((3 << 20) / 0.03)
+    file.write_text('{"nodes": 1, "findings": []}')
+    with pytest.raises(UsageError, match="measured no network"):
+        read_doctor(file)
+    file.write_text("host a is fine")
+    with pytest.raises(UsageError, match="not what .* prints"):
+        read_doctor(file)
+
+
+def test_where_more_nodes_waste_the_allocation():
+    def on(nodes: int, run_s: float, method: str = "dense") -> Forecast:
+        return Forecast(nodes, method, 64, 0.1, 0.1, 0.0, 0, run_s, "measured")
+
+    found = [on(1, 3600), on(2, 2000), on(2, 1900, "topk"), on(4, 1500), on(8, 1400)]
+    assert [one.method for one in best(found)] == ["dense", "topk", "dense", "dense"]
+    assert most_useful(found) == 4
+
+
+def test_the_command():
+    def invoke(*words: str):
+        return CliRunner().invoke(app, ["plan", *words])
+
+    done = invoke("--nodes", "1,2,100", "--link", "1gbit", "--batch", "64", "--noise", "100")
+    assert done.exit_code == 0, done.output
+    rows = [line.split() for line in done.output.splitlines()]
+    assert [row[:3] for row in rows[1:9]] == [[n, m, "64"] for n in "12" for m in METHODS]
+    assert "a batch of 64 samples is less than 100 ranks" in done.output
+    assert "fastest on 2 nodes: " in done.output
+
+    done = invoke("--nodes", "1", "--json")
+    assert [one["method"] for one in json.loads(done.output)["forecasts"]] == list(METHODS)
+
+    with pytest.raises(UsageError, match="the link between nodes is not known: give --link"):
+        raise invoke("--nodes", "2").exception
+    with pytest.raises(UsageError, match="whole numbers"):
+        raise invoke("--nodes", "two").exception

@@ -1,0 +1,180 @@
+"""`hpctrain publish`: only what is new, configuration first, one run there for one run here."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from hpctrain.analysis import publish as publishing
+from hpctrain.analysis.publish import SENT, Tracker, connect, follow, publish
+from hpctrain.config.loader import load
+from hpctrain.config.toml_write import to_toml
+from hpctrain.errors import BackendError, DataError, NewerFormat, UsageError
+from hpctrain.runs.status import Status
+
+
+class Remembers(Tracker):
+    """Stands in for a tracker's client."""
+
+    def __init__(self):
+        self.calls = []
+
+    def begin(self, name, settings, known):
+        self.calls.append(("begin", name, len(settings), known))
+        return known or "there-1"
+
+    def send(self, points):
+        self.calls.append(("send", [(point.step, point.numbers) for point in points]))
+
+    def end(self, state):
+        self.calls.append(("end", state))
+
+
+def state(folder, word):
+    ended = {"complete": 0, "failed": 70}.get(word)
+    status = Status(word, 3, 24, 1.0, 1, ended, 1, None, "n1", None, time.time())
+    (folder / "status.json").write_text(status.to_json())
+
+
+def append(folder, *lines):
+    with open(folder / "metrics.jsonl", "a") as file:
+        for kind, step, numbers in lines:
+            print(json.dumps({"kind": kind, "step": step, "time_s": 5.0, **numbers}), file=file)
+
+
+def test_a_run_that_goes_on_is_sent_bit_by_bit(tmp_path):
+    folder = tmp_path / "mine"
+    folder.mkdir()
+    (folder / "config.toml").write_text(to_toml(load(None).run))
+    append(folder, ("step", 1, {"loss": 2.0, "lr": None}), ("note", 1, {"text": "x"}))
+    append(folder, ("step", 2, {"loss": 1.0, "sync": {"0_leader.leader": 1}}))
+    state(folder, "running")
+    tracker = Remembers()
+    assert publish(folder, "mlflow", tracker) == (1, "there-1")
+    assert tracker.calls[0][:2] == ("begin", "mine")
+    assert tracker.calls[0][2] > 30, "settings"
+    assert tracker.calls[1:] == [("send", [(1, {"train/loss": 2.0})]), ("end", "running")]
+
+    append(folder, ("eval", 2, {"loss": 1.5, "metrics": {"f1": 0.5}}), ("step", 3, {"loss": 0.5}))
+    state(folder, "complete")
+    tracker = Remembers()
+    assert publish(folder, "mlflow", tracker) == (2, "there-1")
+    second = {"train/loss": 1.0, "train/0_leader.leader": 1.0, "eval/loss": 1.5, "eval/f1": 0.5}
+    assert tracker.calls[0][3] == "there-1"
+    assert tracker.calls[1:] == [
+        ("send", [(2, second), (3, {"train/loss": 0.5})]),
+        ("end", "complete"),
+    ]
+    tracker = Remembers()
+    assert publish(folder, "wandb", tracker)[0] == 3, "another tracker has nothing yet"
+    assert publish(folder, "mlflow", Remembers())[0] == 0
+
+
+def test_a_moved_run_goes_on_there_and_a_copy_is_a_run_of_its_own(tmp_path):
+    run, moved, copy = (tmp_path / name for name in ("run", "moved", "copy"))
+    run.mkdir()
+    append(run, ("step", 1, {"loss": 2.0}))
+    state(run, "complete")
+    assert publish(run, "mlflow", Remembers())[0] == 1
+    run.rename(moved)
+    tracker = Remembers()
+    assert publish(moved, "mlflow", tracker)[0] == 0
+    shutil.copytree(moved, copy)
+    assert [publish(copy, "mlflow", tracker)[0] for _ in range(2)] == [1, 0]
+    assert [call[3] for call in tracker.calls if call[0] == "begin"] == ["there-1", None, "there-1"]
+
+
+def test_what_cannot_be_sent(tmp_path):
+    with pytest.raises(UsageError, match="no run with a record"):
+        publish(tmp_path, "mlflow", Remembers())
+    append(tmp_path, ("step", 1, {"loss": 2.0}))
+    (tmp_path / SENT).write_text('{"format": 99}')
+    with pytest.raises(NewerFormat):
+        publish(tmp_path, "mlflow", Remembers())
+    (tmp_path / SENT).write_text('{"mlflow": ')
+    with pytest.raises(DataError, match=r"published.json: is damaged, so"):
+        publish(tmp_path, "mlflow", Remembers())
+
+
+class Fails(Remembers):
+    """Its server goes away after so many calls, and says what real ones say."""
+
+    left = 0
+
+    def answer(self):
+        self.left -= 1
+        if self.left < 0:
+            raise RuntimeError("HTTP 503\nThe server is busy. Set `RETRIES=9` to wait longer.\n")
+
+    def describe(self, settings):
+        self.answer()
+        self.calls.append(("describe", len(settings)))
+
+    def send(self, points):
+        self.answer()
+        super().send(points)
+
+
+def sent_steps(tracker):
+    return [step for name, *told in tracker.calls if name == "send" for step, _ in told[0]]
+
+
+def test_after_an_error_of_the_tracker_the_same_run_goes_on(tmp_path, monkeypatch):
+    monkeypatch.setattr(publishing, "_AT_ONCE", 2)
+    append(tmp_path, *(("step", step, {"loss": 1.0}) for step in range(1, 8)))
+    state(tmp_path, "complete")
+    tracker = Fails()
+    for left in (0, 2, 0, 1, 9):
+        tracker.left = left
+        if left < 9:
+            with pytest.raises(BackendError, match=r"^--to mlflow: Set `RETRIES=9` to wait longer"):
+                publish(tmp_path, "mlflow", tracker)
+        else:
+            publish(tmp_path, "mlflow", tracker)
+    known = [call[3] for call in tracker.calls if call[0] == "begin"]
+    assert known == [None, "there-1", "there-1", "there-1", "there-1"]
+    assert [call[0] for call in tracker.calls].count("describe") == 1
+    assert sent_steps(tracker) == [1, 2, 3, 4, 5, 6, 7]
+
+
+def test_what_replaces_the_run_there_holds_all_of_it(tmp_path):
+    append(tmp_path, ("step", 1, {"loss": 2.0}), ("step", 2, {"loss": 1.0}))
+    state(tmp_path, "complete")
+    tracker = Remembers()
+    tracker.starts_over = True
+    for _ in range(2):
+        publish(tmp_path, "wandb", tracker)
+    assert sent_steps(tracker) == [1, 2, 1, 2]
+
+
+@pytest.mark.parametrize(("mode", "starts_over"), [("online", False), ("offline", True)])
+def test_wandb_says_whether_it_is_offline(mode, starts_over, monkeypatch):
+    """Its mode may come from a variable or from `wandb offline`, so its client is asked."""
+    session = SimpleNamespace(settings=SimpleNamespace(mode=mode))
+    client = SimpleNamespace(Settings=dict, setup=lambda settings: session)
+    monkeypatch.setitem(sys.modules, "wandb", client)
+    assert connect("wandb", "", "mine").starts_over is starts_over
+
+
+def test_following_a_run_outlasts_an_error(tmp_path):
+    append(tmp_path, ("step", 1, {"loss": 2.0}), ("step", 2, {"loss": 1.0}))
+    state(tmp_path, "running")
+    tracker, said = Fails(), []
+    with pytest.raises(BackendError):
+        follow(tmp_path, "mlflow", lambda: tracker, 0.001, said.append)
+    tracker.left = 2
+
+    def say(text):
+        said.append(text)
+        state(tmp_path, "complete")
+        tracker.left = 1 if "again" in text else 0
+
+    follow(tmp_path, "mlflow", lambda: tracker, 0.001, say)
+    assert said[0] == said[-1] == "1 steps sent"
+    assert "RETRIES=9` to wait longer; tried again in 0.001 s" in said[1]
+    assert sent_steps(tracker) == [1, 2]

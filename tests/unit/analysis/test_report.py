@@ -1,0 +1,316 @@
+"""`hpctrain report`: what it says of runs, and a page that is safe to open and to read."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import subprocess
+import sys
+import time
+from html.parser import HTMLParser
+from pathlib import Path
+
+import numpy as np
+import pytest
+from matplotlib.figure import Figure
+from typer.testing import CliRunner
+
+from hpctrain.analysis.report import charts as draw
+from hpctrain.analysis.report import metrics_reader
+from hpctrain.analysis.report.chart_titles import sync_titles
+from hpctrain.analysis.report.charts import BUCKETS, smoothed, thinned
+from hpctrain.analysis.report.html_page import STYLE, page
+from hpctrain.analysis.report.run_comparison import compare
+from hpctrain.analysis.report.run_history import common_target, load_history
+from hpctrain.cli.main import app
+from hpctrain.errors import UsageError
+from hpctrain.runs.metrics.metrics_file import Recorder
+from hpctrain.runs.status import start_of
+
+STEPS = 40
+
+
+def write(folder: Path, *, best: float = 0.9, lines: str = "") -> Path:
+    """A run of 40 steps of 0.5 s that sends 1 MB in each, evaluated every ten."""
+    folder.mkdir()
+    found = []
+    for step in range(1, STEPS + 1):
+        at = {"step": step, "samples": 8 * step, "attempt": 1, "time_s": float(step)}
+        found.append(
+            {"kind": "step", **at, "loss": 2.0 / step, "lr": 0.1, "batch_global": 8, "step_s": 0.5}
+            | {"compute_s": 0.3, "exchange_s": 0.1, "sync_s": None, "input_s": 0.05}
+            | {"bytes_sent_intra": 0, "bytes_sent_inter": 1e6, "density": None, "accuracy": None}
+            | {"samples_per_s": 16.0, "bs_bound": 20.0, "bs_low": 10.0, "bs_high": 40.0}
+            | {"sync": {"0_leader.leader": step % 2}}
+        )
+        if step % 10 == 0:
+            score = {"f1 <b>&": 0.5}
+            found.append({"kind": "eval", **at, "loss": 1.0, "accuracy": best * step / STEPS})
+            found[-1]["metrics"] = score
+    text = "".join(json.dumps(line) + "\n" for line in found)
+    (folder / "metrics.jsonl").write_text(text + lines)
+    return folder
+
+
+def test_sums_follow_from_the_record(tmp_path):
+    run = load_history(write(tmp_path / "a"))
+    assert (run.steps["seconds"][-1], run.steps["gigabytes"][-1]) == pytest.approx((20.0, 0.04))
+    assert run.metrics == ["loss", "accuracy", "f1 <b>&"]
+    assert run.reached("accuracy", 0.6) == pytest.approx(
+        {"step": 30, "samples": 240, "seconds": 15.0, "gigabytes": 0.03}
+    )
+    assert run.reached("loss", 0.5) is None
+    shares = run.shares()
+    assert (shares["compute"], shares["sync"], shares["other"]) == pytest.approx((0.6, 0.0, 0.1))
+
+
+def test_runs_are_compared_at_what_all_of_them_reached(tmp_path):
+    runs = [load_history(write(tmp_path / name, best=b)) for name, b in (("a", 0.9), ("b", 0.6))]
+    assert common_target(runs, "accuracy") == pytest.approx(0.6)
+    heads, (first, second) = compare(runs)
+    assert heads[-3:] == [f"{what} to accuracy 60.00 %" for what in ("steps", "time", "sent")]
+    assert first[-3:] == ["30", "15 s", "30 MB"]
+    assert second[-3:] == ["40", "20 s", "40 MB"]
+
+
+def test_a_run_without_steps_and_a_metric_of_ones_own_are_compared(tmp_path):
+    (tmp_path / "new").mkdir()
+    (tmp_path / "new/metrics.jsonl").touch()
+    runs = [load_history(write(tmp_path / "a")), load_history(tmp_path / "new")]
+    heads, (_, new) = compare(runs)
+    assert "highest f1 <b>&" in heads
+    assert set(new[1:]) == {"-"}
+    wanted = tmp_path / "a/config.toml"
+    wanted.write_text('[evaluate]\nkeep_best = "-f1 <b>&"\n')
+    worse = json.dumps({"kind": "eval", "step": STEPS, "metrics": {"f1 <b>&": 0.75}})
+    with open(tmp_path / "a/metrics.jsonl", "a") as record_file:
+        record_file.write(worse + "\n")
+    heads, (row,) = compare([load_history(tmp_path / "a")])
+    assert dict(zip(heads, row, strict=True))["best f1 <b>&"] == "0.5"
+
+
+def test_a_damaged_record_and_one_with_less_are_read(tmp_path):
+    odd = '{"kind": "step", "ste\n{"kind": "step", "step": 41, "loss": "high"}\n{"kind": "note", '
+    run = load_history(write(tmp_path / "a", lines=odd))
+    assert (len(run.steps["step"]), np.isnan(run.steps["loss"][-1])) == (STEPS + 1, True)
+    (tmp_path / "own").mkdir()
+    own = [{"kind": "step", "step": n, "attempt": 1, "time_s": 3.0 * n} for n in (10, 20, 30)]
+    text = "".join(json.dumps(line) + "\n" for line in own)
+    (tmp_path / "own/metrics.jsonl").write_text(text)
+    assert load_history(tmp_path / "own").steps["seconds"].tolist() == [0.0, 30.0, 60.0]
+    with pytest.raises(UsageError, match="no run with a record; no runs are nearby"):
+        load_history(tmp_path)
+
+
+def test_a_script_of_ones_own(tmp_path):
+    """Its numbers are shown; what hpctrain does not know of it is not called nothing."""
+    run = tmp_path / "own"
+    run.mkdir()
+    names = ("samples", "accuracy", "compute_s", "bytes_sent_intra", "bytes_sent_inter")
+    with Recorder(run / "metrics.jsonl") as recorder:
+        for step in (10, 20, 30):
+            own = {"f1": step / 100} | ({"step": 7.0} if step == 20 else {})
+            recorder.write(
+                "step", step, loss=1 / step, step_s=0.5, batch_global=8, metrics=own,
+                **dict.fromkeys(names),
+            )  # fmt: skip
+    history = load_history(run)
+    heads, (row,) = compare([history])
+    told = dict(zip(heads, row, strict=True))
+    assert (told["steps"], told["samples"], told["sent"]) == ("30", "-", "-")
+    assert (told["last loss"], told["last f1"]) == ("0.03333", "0.3")
+    text = Elements(page([history], [""])).text
+    for title in ("Training loss", "Recorded f1", "Recorded step"):
+        assert title in text
+    for untrue in ("Where the time went", "sent", "samples ", "Batch", "accuracy"):
+        assert untrue not in text.partition("Against")[2]
+    history.steps["batch_global"][:] = np.nan  # as without a loader
+    assert "Batch size" in page([history, load_history(write(tmp_path / "a"))], ["", ""])
+
+
+def test_parts_of_a_long_record_make_the_whole(tmp_path, monkeypatch):
+    path = write(tmp_path / "a") / "metrics.jsonl"
+    whole = metrics_reader.read_record(path)
+    monkeypatch.setattr(metrics_reader, "_PART_BYTES", path.stat().st_size // 2)
+    parts = metrics_reader.read_record(path)
+    np.testing.assert_array_equal(np.concatenate(parts.steps), np.concatenate(whole.steps))
+    assert (parts.meetings, parts.evaluations) == (whole.meetings, whole.evaluations)
+
+
+def test_helpers_end_with_a_report_that_is_killed():
+    """They wait for work that nobody gives them any more."""
+    code = (
+        "import os, signal, sys, time\n"
+        "from hpctrain.analysis.report.metrics_reader import helpers\n"
+        "if __name__ == '__main__':\n"
+        "    pool = helpers(1)\n"
+        "    print(pool.submit(os.getpid).result(), flush=True)\n"
+        "    os.kill(os.getpid(), signal.SIGKILL)\n"
+    )
+    done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, timeout=60)
+    assert done.returncode == -signal.SIGKILL
+    until = time.monotonic() + 10
+    while start_of(int(done.stdout)) is not None:
+        assert time.monotonic() < until
+        time.sleep(0.05)
+
+
+def test_a_thinned_line_keeps_its_peaks():
+    x = np.arange(100_000.0)
+    y = np.zeros(100_000)
+    y[12_345], y[77_777] = 9.0, -4.0
+    at, mean, least, most = thinned(x, y)
+    assert len(at) <= BUCKETS
+    assert (most.max(), least.min()) == (9.0, -4.0)
+    assert mean.mean() == pytest.approx(5.0 / 100_000, rel=0.01)
+
+
+def test_a_page_has_logarithmic_losses_and_smooth_lines(tmp_path):
+    text = page([load_history(write(tmp_path / name)) for name in ("a", "b")], ["", ""])
+    figures = {
+        caption: part
+        for part in text.split("<figure")[1:]
+        if "by-samples" not in part and (caption := part.split("figcaption>")[1].rstrip("</"))
+    }
+    assert figures["Training loss"].count('class="log"') == 1
+    assert figures["Training loss"].count('class="smooth"') == 4, "of two runs, on both axes"
+    for other in ("Held-out accuracy", "Held-out loss", "Learning rate"):
+        assert 'class="log"' not in figures[other]
+        assert 'class="smooth"' not in figures[other]
+    assert {"main:has(#log:checked) .log", "main:has(#smooth:checked) .smooth"} <= {
+        rule.partition(" {")[0] for rule in STYLE.read_text().splitlines()
+    }
+
+
+def test_a_smooth_line_is_the_mean_of_its_surroundings():
+    y = np.zeros(90)
+    y[45] = 7.0
+    assert smoothed(y)[42:49].tolist() == pytest.approx([1.0] * 7)
+    assert smoothed(np.full(90, 3.0)) == pytest.approx(np.full(90, 3.0))
+
+
+def test_the_smaller_last_batch_of_an_epoch_is_no_change(tmp_path):
+    run = load_history(write(tmp_path / "a"))
+    run.steps["bs_bound"][:] = np.nan
+    run.steps["batch_global"][9::10] = 3.0
+    assert ">Batch size<" in page([run], [""])
+    run.settings[1] = {"batch.kind": "fixed"}
+    assert ">Batch size<" not in page([run], [""])
+
+
+def test_the_batch_size_is_the_planned_one(tmp_path):
+    folder = write(tmp_path / "a")
+    script = load_history(folder)
+    script.steps["epoch"][:] = script.steps["step"] / 10
+    script.steps["batch_global"][20:] = 4.0
+    script.steps["batch_global"][9::10] = 3.0
+    assert script.planned_batch().tolist() == [8] * 20 + [4] * 20
+    plan = [{"step": 0, "batch_global": 128}, {"step": 30, "batch_global": 256}]
+    (folder / "batch_plan.jsonl").write_text("".join(json.dumps(line) + "\n" for line in plan))
+    assert load_history(folder).planned_batch().tolist() == [128] * 30 + [256] * 10
+
+
+@pytest.fixture
+def charts(monkeypatch):
+    """The curves of each chart that a page asks for; nothing is drawn."""
+    asked = []
+    monkeypatch.setattr(
+        "hpctrain.analysis.report.html_page.chart",
+        lambda curves, *_, **__: asked.append(curves) or "",
+    )
+    return asked
+
+
+def test_results_come_first_and_titles_are_words(tmp_path, charts):
+    runs = [load_history(write(tmp_path / name)) for name in ("a", "b")]
+    for run, ranks in zip(runs, (1, 2), strict=True):
+        run.settings[1] = {"ranks": ranks}
+    heads, _ = compare(runs)
+    assert (heads[:3], heads[-1]) == (["run", "best loss", "best accuracy"], "ranks")
+    text = page(runs, ["", ""])
+    assert text.index("best loss") < text.index("Settings that differ") < text.index(">ranks<")
+    assert ">Replica that leads<" in text
+    assert "0_leader" not in text
+    assert [curves[0].y[:3].tolist() for curves in charts if curves[0].labels] == [[1, 0, 1]]
+    assert list(sync_titles(["0_leader.leader", "1_Mine.step_norm"]).values()) == [
+        "Replica that leads (rule 1: leader)",
+        "Step norm (rule 2: Mine)",
+    ]
+
+
+def test_leaders_are_points_and_never_averaged():
+    axes = Figure().add_subplot()
+    steps = np.arange(10_000.0)
+    draw._draw(axes, draw.Curve(steps, 3 * (steps % 2), 0, labels=True))
+    (points,) = axes.lines
+    assert (points.get_linestyle(), set(points.get_ydata())) == ("None", {0, 3})
+    assert len(points.get_ydata()) <= 2 * (BUCKETS + 1)
+
+
+def test_a_page_draws_a_bounded_number_of_charts_and_names_the_rest(tmp_path, charts):
+    with Recorder(tmp_path / "metrics.jsonl") as recorder:
+        for step in (1, 2):
+            recorder.write("step", step, metrics={f"m{n}": step for n in range(4000)})
+    text = page([load_history(tmp_path)], [""], by="m3999")
+    assert len(charts) == 24 + 4, "against steps, and four against seconds too"
+    assert ">Recorded m3999<" in text
+    assert re.search(r"Not drawn: m23, m24, .* and 3,956 more", text)
+
+
+class Elements(HTMLParser):
+    def __init__(self, text: str) -> None:
+        super().__init__()
+        self.tags: list[str] = []
+        self.text = ""
+        self.links: list[str] = []
+        self.feed(text)
+
+    def handle_starttag(self, tag, attrs):
+        self.tags.append(tag)
+        self.links += [v for k, v in attrs if k in ("href", "src") and v and not v.startswith("#")]
+
+    def handle_data(self, data):
+        self.text += data
+
+
+def test_what_users_write_stays_text_and_nothing_is_fetched(tmp_path):
+    name = "<script>alert(1)< & $x^2$"
+    note = json.dumps({"kind": "note", "step": 3, "text": "</table><img src=x>"}) + "\n"
+    run = load_history(write(tmp_path / name, lines=note))
+    found = Elements(page([run], ["title = '</pre></script>'"]))
+    assert not {"script", "img", "link", "b"} & set(found.tags)
+    assert found.links == []
+    for text in (name, "</table><img src=x>", "</pre></script>", "Held-out f1 <b>&"):
+        assert text in found.text
+    assert {"svg", "figure", "table"} <= set(found.tags)
+
+
+def luminance(colour: str) -> float:
+    parts = [int(colour[at : at + 2], 16) / 255 for at in (1, 3, 5)]
+    linear = [c / 12.92 if c <= 0.04045 else ((c + 0.055) / 1.055) ** 2.4 for c in parts]
+    return float(np.dot(linear, (0.2126, 0.7152, 0.0722)))
+
+
+@pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
+def test_text_and_lines_are_seen(scheme):
+    """Contrast as WCAG 2.1 defines it: 4.5 for text."""
+    table = re.findall(r":root \{(.*?)\}", STYLE.read_text(), re.DOTALL)[scheme]
+    colours = dict(re.findall(r"--([\w-]+): (#\w{6})", table))
+    for name in ("ink", "soft", *(f"line-{number}" for number in range(8))):
+        for ground in ("paper", "tint"):
+            pair = sorted(luminance(colours[one]) + 0.05 for one in (name, ground))
+            assert pair[1] / pair[0] >= 4.5, (name, ground)
+
+
+def test_the_command(tmp_path):
+    runs = [str(write(tmp_path / name)) for name in ("a", "b")]
+    done = CliRunner().invoke(app, ["report", *runs])
+    assert done.exit_code == 0, done.output
+    assert "steps to accuracy 90.00 %" in done.output
+    assert (tmp_path / "a/report.html").read_text().startswith("<!doctype html>")
+    table = tmp_path / "x.txt"
+    done = CliRunner().invoke(app, ["report", runs[1], "--out", str(table)])
+    assert (str(done.exception).count("end its name in .html"), table.exists()) == (1, False)
+    done = CliRunner().invoke(app, ["report", runs[1], "--no-page"])
+    assert (done.exit_code, (tmp_path / "b/report.html").exists()) == (0, False)

@@ -1,0 +1,210 @@
+"""What the batch control makes of what ranks have measured and told."""
+
+from __future__ import annotations
+
+import math
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from torch import nn
+
+from hpctrain.batch import (
+    AdaBatch,
+    CustomBatch,
+    Decision,
+    DiveBatch,
+    Fixed,
+    Goodput,
+    NormTest,
+    Seen,
+)
+from hpctrain.batch.controller import BatchControl
+from hpctrain.batch.lr_schedule import LrConfig
+from hpctrain.clock import Clock
+from hpctrain.errors import ConfigError
+from hpctrain.models.flat import FlatModel
+from hpctrain.state import State
+from hpctrain.transport.control_message import Sums
+from hpctrain.transport.threads import run_threads
+from tests.batch_inputs import noise
+
+RANKS = 4
+ALONE = SimpleNamespace(broadcast=lambda buffer, root: None)
+
+
+class Measured:
+    """Always the same B_S; None: it is not known yet."""
+
+    form, latest = "groups", None
+
+    def __init__(self, b_s: float | None = None, comm: Any = ALONE) -> None:
+        self.b_s, self.comm = b_s, comm
+
+    def estimate(self) -> Any:
+        return noise(self.b_s) if self.b_s else None
+
+
+def control(table: Any, measured: Measured | None = None, **more: Any) -> BatchControl:
+    parts = {"lr": LrConfig(base=0.1), "replicas": 1, "flat": None, "whole_set": lambda: 0.0} | more
+    return BatchControl(
+        table, ranks=RANKS, measurement=cast(Any, measured or Measured()), **cast(Any, parts)
+    )
+
+
+def holding(batch: int) -> BatchControl:
+    """One whose policy holds a batch and sees the times of steps."""
+    made = control(Goodput(batch_global=batch, batch_max=8 * batch), replicas=2)
+    made.next(Clock(10_000, 100_000, None))
+    return made
+
+
+def test_an_oracle_refuses_batch_normalisation_at_the_start():
+    table = DiveBatch(batch_max=256, estimator="oracle")
+    with pytest.raises(ConfigError, match="batch normalisation"):
+        control(table, flat=FlatModel(nn.BatchNorm1d(2)))
+
+
+def test_all_ranks_decide_by_what_the_first_has_measured():
+    """Ranks with unequal numbers of threads round the length of a gradient differently."""
+    table = NormTest(batch_global=32, batch_max=4096, check_every=1)
+    lr = LrConfig(base=0.1, kind="adascale", reference_batch=32)
+
+    def decided(comm):
+        made = control(table, Measured(1001.0 + comm.rank, comm), lr=lr)
+        return made.next(Clock(10_000, 100_000, None, step=1)).decision
+
+    first, second = run_threads(2, decided)
+    assert first == second
+    assert first.batch_global > 32
+
+
+def told(before: Sums, steps: int, samples: int, step_s: float, sync_s: float = 0.0) -> Sums:
+    """All ranks took so many more steps, with a total of so many more samples."""
+    return Sums(
+        steps_timed=before.steps_timed + RANKS * steps,
+        samples_timed=before.samples_timed + samples,
+        step_s=before.step_s + RANKS * (steps * step_s + sync_s),
+        compute_s=before.compute_s + RANKS * steps * 0.1,
+        sync_s=before.sync_s + RANKS * sync_s,
+    )
+
+
+def test_an_interval_with_a_short_last_batch_counts_as_the_decided_one():
+    made, sums = holding(64), Sums()
+    for short in (0, 3, 40):
+        sums = told(sums, 16, 16 * 64 - short, 0.15)
+        made.take_reduced(1, sums)
+    times = made._times.times
+    assert times is not None
+    assert (times.fixed_s, times.per_sample_s) == pytest.approx((0.05, 0.1 / 64))
+
+
+def test_rare_meetings_are_part_of_what_every_step_costs():
+    """Of 4 intervals one has a meeting of 3.2 s, which is 0.05 s for each of 64 steps."""
+    made, sums = holding(64), Sums()
+    for turn in range(8):
+        sums = told(sums, 16, 16 * 64, 0.15, sync_s=3.2 if turn % 4 == 3 else 0.0)
+        made.take_reduced(1, sums)
+    times = made._times.times
+    assert times is not None
+    fixed_s = times.fixed_s
+    assert 0.05 + 0.02 < fixed_s < 0.05 + 0.06
+
+
+def resumed(first: BatchControl, table: Any, **more: Any) -> BatchControl:
+    """Another start, with other settings."""
+    again = control(table, Measured(1001.0), **more)
+    again.load_state(first.state())
+    return again
+
+
+def test_other_settings_hold_from_the_first_step_after_a_resume():
+    """Not only from the next look."""
+    table = NormTest(batch_global=32, batch_max=1024, check_every=100)
+    first, clock = control(table, Measured(1001.0)), Clock(10**6, 10**7, None, step=100)
+    assert first.next(clock).decision.batch_global > 64
+    clock.step = 101
+    assert not resumed(first, table).next(clock).considered
+    lowered = NormTest(batch_global=32, batch_max=64, check_every=100)
+    assert resumed(first, lowered).next(clock).decision.batch_global == 64
+    adascale = LrConfig(base=0.1, kind="adascale", reference_batch=32)
+    assert resumed(first, table, lr=adascale).next(clock).decision.gain < 1.0
+
+
+class Own:
+    """A policy of one's own: it keeps its batch, and says what diversity it sees."""
+
+    def __init__(self, table: Any) -> None:
+        self.batch = table.batch_global
+
+    def decide(self, seen: Seen) -> Decision:
+        return Decision(self.batch, reason=str(seen.epoch_diversity))
+
+    def state(self) -> State:
+        return State(counters={"batch": self.batch})
+
+    def load_state(self, state: State) -> None:
+        self.batch = int(state.counters["batch"])
+
+
+OWN = CustomBatch(kind=f"{__name__}:Own", batch_global=32, batch_max=64, goes_by=["oracle"])
+TABLES = [
+    Fixed(batch_global=32),
+    Goodput(batch_global=32, batch_max=64),
+    NormTest(batch_global=32, batch_max=64),
+    AdaBatch(batch_global=32, batch_max=64),
+    DiveBatch(batch_global=32, batch_max=64),
+    OWN,
+]
+
+
+@pytest.mark.parametrize("after", TABLES, ids=lambda table: type(table).__name__)
+def test_a_run_goes_on_with_another_policy(after):
+    flat, clock = FlatModel(nn.Linear(2, 2)), Clock(10**6, 10**7, None, step=7)
+    for before in TABLES:
+        first = control(before, flat=flat)
+        first.next(clock)
+        saved = first.state()
+        if before.kind == "fixed":
+            del saved.counters["kind"]  # as earlier releases left it
+        again = control(after, flat=flat)
+        again.load_state(saved)
+        assert again.next(clock).decision.batch_global == 32
+
+
+def test_the_diversity_of_the_last_epoch_is_known_after_a_resume():
+    clock = Clock(640, 6400, None, step=20, samples=640)
+    first = control(OWN, flat=FlatModel(nn.Linear(2, 2)), whole_set=lambda: math.inf)
+    first.next(clock)
+    again = control(OWN, flat=FlatModel(nn.Linear(2, 2)))
+    again.load_state(first.state())
+    assert again.next(clock).decision.reason == "inf"
+
+
+@pytest.mark.parametrize("every", [1, 16])
+def test_goodput_hears_what_a_trial_took(every):
+    """Replicas tell each other what steps take every 16 steps, 16 steps late.
+
+    A step takes 11 ms and 0.1 ms for each sample, all but 1 ms of it computing.
+    """
+    table = Goodput(batch_global=32, batch_max=4096)
+    made, clock = control(table, Measured(1001.0), replicas=4), Clock(10**7, 10**8, None)
+    sums = [Sums(), Sums()]
+    for _ in range(300):
+        batch = made.next(clock).decision.batch_global
+        clock.advance(batch, batch // RANKS)
+        step_s = 0.011 + 1e-4 * batch
+        sums.append(
+            Sums(
+                loss=batch,
+                samples=batch,
+                steps_timed=sums[-1].steps_timed + RANKS,
+                samples_timed=sums[-1].samples_timed + batch,
+                step_s=sums[-1].step_s + RANKS * step_s,
+                compute_s=sums[-1].compute_s + RANKS * (step_s - 0.001),
+            )
+        )
+        if clock.step % every == 0 and clock.step > every:
+            made.take_reduced(clock.step, sums[-every])
+    assert batch == 256  # B* = 332

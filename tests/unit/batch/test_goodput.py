@@ -1,0 +1,253 @@
+"""Goodput: what a batch is worth, what the policy decides, a whole run on a model problem."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from hpctrain.batch import Fixed, Goodput, StepTimes
+from hpctrain.batch.scaling_efficiency import (
+    best_batch,
+    efficiency,
+    floor_batch,
+    goodput,
+    ladder,
+    scaled,
+)
+from hpctrain.batch.step_time_model import TimesFit
+from tests.batch_inputs import noise, one_size, restored, seen, times
+
+# What a batch is worth
+
+
+@pytest.mark.parametrize(
+    ("alpha", "b_s", "best"), [(32, 1001, 179), (256, 1001, 506), (512, 5001, 1600)]
+)
+def test_the_best_batch_has_the_largest_goodput(alpha, b_s, best):
+    """Brute force over all batches; the closed form rounds to it."""
+    line = StepTimes(float(alpha), 1.0)
+    assert max(range(1, 4 * best), key=lambda batch: goodput(batch, b_s, line)) == best
+    assert round(best_batch(b_s, line)) == best
+
+
+@given(st.floats(1.1, 1e6), st.floats(1e-2, 1e5), st.floats(0.01, 100.0))
+def test_a_factor_from_the_best_batch_costs_no_more_than_the_bound(b_s, b_half, c):
+    line = times(b_half)
+    best = best_batch(b_s, line)
+    share = goodput(c * best, b_s, line) / goodput(best, b_s, line)
+    assert share <= 1 + 1e-9
+    if b_s > 100:
+        assert share >= 4 * c / (1 + c) ** 2 - 0.02
+
+
+@given(st.floats(1.0, 1e6), st.floats(1.0, 1e6))
+def test_efficiency_is_adascales_gain_over_its_scale(batch, b_s):
+    """r/S for base batch 1, with mu2 = 1, s2 = B_S - 1, S = batch."""
+    s2, mu2 = b_s - 1.0, 1.0
+    gain = (s2 + mu2) / (s2 / batch + mu2)
+    assert efficiency(batch, b_s) == pytest.approx(gain / batch)
+
+
+@given(st.floats(1.0, 1e6), st.floats(0.01, 0.99))
+def test_the_floor_batch_has_the_efficiency_of_the_floor(b_s, floor):
+    assert efficiency(floor_batch(b_s, floor), b_s) == pytest.approx(floor)
+
+
+def test_rungs_are_powers_of_two_of_the_start_within_the_bounds():
+    assert ladder(Goodput(batch_global=96, batch_max=1000)) == [96, 192, 384, 768]
+    assert ladder(Goodput(batch_global=96, batch_min=10, batch_max=96)) == [12, 24, 48, 96]
+    assert ladder(Goodput(batch_global=5, batch_min=1, batch_max=10)) == [5, 10]
+
+
+def test_the_factor_scales_what_lies_above_one():
+    assert scaled(101.0, 3.0) == 301.0
+    assert scaled(1.0, 50.0) == 1.0
+    assert scaled(math.inf, 2.0) == math.inf
+
+
+# goodput
+
+
+def wide(**keys):
+    return Goodput(batch_global=128, batch_min=8, batch_max=4096, **keys)
+
+
+def test_goodput_looks_at_once_at_the_first_resolved_estimate():
+    policy = wide().build()
+    assert policy.decide(seen(0)).reason == ""
+    assert policy.decide(seen(3, noise=noise(2000), times=None)).reason == ""
+    assert policy.decide(seen(4, noise=noise(2000), times=times(500))).batch_global == 512
+
+
+def test_goodput_tells_what_is_not_known_when_it_looks():
+    policy = wide().build()
+    assert policy.decide(seen(10)).reason == "kept 128: the gradient noise is not known yet"
+    kept = policy.decide(seen(20, noise=noise(2000)))
+    assert kept.reason == "kept 128: the times of a step are not known yet"
+    assert kept.facts["b_s"] == 2000
+
+
+def test_goodput_reaches_the_best_rung_in_steps_of_four_and_two():
+    policy = wide().build()
+    grown, b_s, line = [], 5001.0, times(800)
+    for step in range(1, 100):
+        decision = policy.decide(seen(step, noise=noise(b_s), times=line))
+        grown.append(decision.batch_global)
+    assert sorted(set(grown)) == [512, 2048]  # B* = 2000
+    assert grown.index(2048) == 5, "one cool-down"
+    for step in range(100, 300):
+        decision = policy.decide(seen(step, noise=noise(41.0), times=times(10)))
+        grown.append(decision.batch_global)
+    assert grown[-1] in (16, 32)  # B* = 20
+
+
+def test_goodput_grows_by_a_lower_bound_and_does_not_shrink_by_one():
+    policy = wide().build()
+    unresolved = {"noise": noise(None, low=600.0), "times": times(2000)}
+    grown = policy.decide(seen(10, **unresolved))
+    assert grown.batch_global == 512
+    assert "B_S is at least 600" in grown.reason
+    assert grown.facts["b_s"] is None
+    assert grown.facts["high"] is None
+    weak = {"noise": noise(None, low=2.0), "times": times(10)}
+    assert policy.decide(seen(40, **weak)).batch_global == 512
+
+
+def test_goodput_keeps_where_the_low_end_gives_too_little():
+    policy = wide().build()
+    kept = policy.decide(seen(5, noise=noise(700, low=150, high=5000), times=times(100)))
+    assert kept.batch_global == 128
+    assert kept.reason.startswith("kept 128: gain ")
+    assert "is below 5 %" in kept.reason
+    assert kept.facts["action"] == "keep"
+    assert kept.facts["gain"] < 0.05
+
+
+def test_goodput_takes_the_next_smaller_rung_where_the_largest_does_not_pass():
+    line = times(1000)
+    estimate = noise(4000, low=150, high=9000)
+    decision = wide(efficiency_floor=0.1).build().decide(seen(5, noise=estimate, times=line))
+    assert decision.batch_global == 512 or decision.batch_global == 256
+    gain = goodput(decision.batch_global, 150, line) / goodput(128, 150, line) - 1
+    assert decision.facts["gain"] == pytest.approx(gain)
+    assert gain > 0.05
+
+
+def test_goodput_does_not_grow_where_nothing_is_fixed():
+    """Diversity alone would say: grow. Without fixed cost larger steps only lose samples."""
+    policy = wide().build()
+    decision = policy.decide(seen(5, noise=noise(1e5), times=times(0.01)))
+    assert decision.batch_global == 128
+    assert decision.facts["b_star"] < 128
+
+
+def test_goodput_shrinks_below_the_efficiency_floor_whatever_the_gain():
+    policy = wide(efficiency_floor=0.8).build()
+    decision = policy.decide(seen(5, noise=noise(100), times=times(1e6)))
+    assert decision.batch_global == 64
+    assert "less than 80 %" in decision.reason
+
+
+@pytest.mark.parametrize("cool_down", [5, 10, 20])
+def test_goodput_tries_twice_the_batch_once_where_one_size_was_timed(cool_down):
+    policy, estimate = wide(cool_down_steps=cool_down).build(), noise(1000)
+    trial = policy.decide(seen(10, noise=estimate, times=one_size(20)))
+    assert (trial.batch_global, trial.facts["action"]) == (256, "trial")
+    assert trial.reason.startswith("128 -> 256: a trial")
+    for step in range(15, 10 + cool_down, 5):
+        assert policy.decide(seen(step, noise=estimate, times=times(20))).batch_global == 256
+    back = policy.decide(seen(30, noise=estimate, times=times(20)))
+    assert (back.batch_global, back.facts["action"]) == (128, "shrink")
+    assert back.reason.startswith("256 -> 128: nothing in reach is better")
+    assert policy.decide(seen(60, noise=estimate, times=one_size(20))).batch_global == 128
+
+
+def test_goodput_goes_on_from_a_trial_that_showed_more():
+    policy, estimate = wide().build(), noise(5001)
+    policy.decide(seen(10, noise=estimate, times=one_size(2)))
+    assert policy.decide(seen(30, noise=estimate, times=times(800))).batch_global == 512  # 4 x 128
+
+
+def test_goodput_grows_without_a_trial_and_tries_within_its_bounds():
+    grown = wide().build().decide(seen(10, noise=noise(5001), times=one_size(800)))
+    assert (grown.batch_global, grown.facts["action"]) == (512, "grow")
+    narrow = Goodput(batch_global=128, batch_max=255).build()
+    assert narrow.decide(seen(10, noise=noise(1000), times=one_size(2))).batch_global == 128
+    kept = wide(efficiency_floor=0.9).build()
+    assert kept.decide(seen(10, noise=noise(1000), times=one_size(2))).batch_global == 128
+
+
+def test_goodput_finds_the_slope_that_one_size_hides():
+    """A pass costs as much as 400 samples: 8 samples a rank look all compute, and are not.
+
+    The run soon goes on with other ranks, whose times are new; noise grows later.
+    """
+    table = Goodput(batch_global=32, batch_max=4096)
+    policy, fit = table.build(), TimesFit()
+    for step in range(300):
+        if step == 50:
+            policy, fit = restored(table, policy), TimesFit()
+        known = {"noise": noise(10 if step < 100 else 1001), "times": fit.times} if step > 8 else {}
+        batch = policy.decide(seen(step, ranks=4 if step < 50 else 8, **known)).batch_global
+        fit.add(batch, 0.001 + 0.04 + 1e-4 * batch, 0.04 + 1e-4 * batch)
+    assert batch in (512, 1024)  # B* = 640
+
+
+def test_goodput_names_the_bound_that_holds():
+    def cap(b_s, b_half, **keys):
+        facts = wide(**keys).build().decide(seen(5, noise=noise(b_s), times=times(b_half))).facts
+        return facts["cap"]
+
+    assert cap(5001, 800) == "4 times"
+    assert cap(31, 5000) == "efficiency_floor"
+    assert cap(1e6, 1e6) == "4 times"
+    assert cap(501, 32) is None
+    assert cap(3.0, 2.0, efficiency_floor=0.01) == "half"
+    largest = Goodput(batch_global=128, batch_max=256).build()
+    decision = largest.decide(seen(5, noise=noise(5001), times=times(800)))
+    assert (decision.batch_global, decision.facts["cap"]) == (256, "batch_max")
+
+
+def test_the_noise_scale_factor_moves_the_best_batch_by_its_root():
+    plain = wide().build().decide(seen(5, noise=noise(101), times=times(100)))
+    scaled_by = wide(noise_scale_factor=25.0).build()
+    decision = scaled_by.decide(seen(5, noise=noise(101), times=times(100)))
+    assert plain.facts["b_star"] == pytest.approx(100.0)
+    assert decision.facts["b_star"] == pytest.approx(500.0)
+    assert decision.facts["b_s"] == 101, "facts are as measured"
+
+
+# A whole run on a model problem
+
+
+def simulated_s(policy, line, *, s2=500.0, target=1e-3, limit=200_000):
+    """Seconds until the squared gradient has fallen by `target`: each step gains efficiency * B."""
+    mu2, seconds, samples = 20.0, 0.0, 0
+    end = mu2 * target
+    for step in range(limit):
+        b_s = 1.0 + s2 / mu2
+        known = {"noise": noise(b_s, s2=s2), "times": line} if step > 5 else {}
+        batch = policy.decide(seen(step, samples=samples, **known)).batch_global
+        seconds += line.fixed_s + line.per_sample_s * batch
+        samples += batch
+        mu2 *= math.exp(-2e-5 * batch * efficiency(batch, b_s))
+        if mu2 <= end:
+            return seconds
+    raise AssertionError("the target was not reached")
+
+
+@pytest.mark.parametrize("b_half", [30.0, 300.0, 3000.0])
+def test_goodput_comes_near_the_best_fixed_batch_and_beats_the_start(b_half):
+    line = times(b_half)
+    fixed = {
+        batch: simulated_s(Fixed(batch_global=batch).build(), line)
+        for batch in (2**k for k in range(5, 14))
+    }
+    ours = simulated_s(Goodput(batch_global=32, batch_max=8192).build(), line)
+    assert ours < 1.0 / 0.7 * min(fixed.values())
+    assert ours < fixed[32]
+    if b_half >= 300:
+        assert ours < fixed[32] / 2

@@ -1,0 +1,139 @@
+"""Methods of one's own, as docs/add-a-method.md shows them: they train, resume and are refused."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import types
+from pathlib import Path
+
+import pytest
+from contract.own import checks_of
+
+from hpctrain.batch import CustomBatch
+from hpctrain.config.loader import file_schema, from_mapping, load
+from hpctrain.config.toml_write import to_toml
+from hpctrain.errors import ConfigError
+
+ROOT = Path(__file__).resolve().parents[3]
+PAGE = (ROOT / "docs" / "add-a-method.md").read_text()
+(VOTE,) = re.findall(r"^```python\n(.*?)^```", PAGE, re.S | re.M)
+OTHERS = (ROOT / "docs" / "examples" / "methods.py").read_text()
+TREE = {
+    "data": {"kind": "digits"},
+    "model": {"kind": "mlp"},
+    "lr": {"base": 0.01},
+    "train": {"steps": 5},
+}
+METHODS = {
+    "exchange": {"kind": "mine:Vote", "strength": 0.02},
+    "sync": [{"kind": "mine:Halfway", "part": 0.25, "every": 4}],
+    "batch": {"kind": "mine:Doubling", "epochs": 0.5, "batch_max": 512},
+    "regulariser": [{"kind": "mine:Lasso"}],
+}
+
+
+@pytest.fixture(autouse=True)
+def mine(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
+    """The page's examples as one module that Python finds."""
+    module = types.ModuleType("mine")
+    monkeypatch.setitem(sys.modules, "mine", module)
+    exec(compile(VOTE, "mine.py", "exec"), vars(module))
+    exec(compile(OTHERS, "mine.py", "exec"), vars(module))
+    return module
+
+
+def tree_with(where: str) -> dict:
+    none = {"exchange": {"kind": "none"}} if where == "sync" else {}
+    return TREE | none | {where: METHODS[where]}
+
+
+@pytest.mark.parametrize("kind", ["mine:Halfway", "mine:Doubling", "mine:Lasso"])
+def test_the_contract_holds_for_the_examples(kind):
+    for check in checks_of(kind, "").values():
+        check()
+
+
+def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
+    words = re.search(r"^    python (-m pytest) (\S+) (--own \S+) --keys '(.*)'$", PAGE, re.M)
+    assert words is not None
+    (tmp_path / "mine.py").write_text(VOTE)
+    command = [*words[1].split(), str(ROOT / words[2]), *words[3].split(), f"--keys={words[4]}"]
+    done = subprocess.run(
+        [sys.executable, *command, "-q", "-p", "no:cacheprovider"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=300,
+    )
+    assert done.returncode == 0, done.stdout
+    assert re.search(r"^1\d passed", done.stdout, re.M)
+
+
+@pytest.mark.parametrize("where", METHODS)
+def test_a_run_folder_keeps_what_a_method_needs(where, tmp_path, mine):
+    run = from_mapping(tree_with(where)).run
+    (tmp_path / "config.toml").write_text(to_toml(run))
+    again = load(tmp_path / "config.toml").run
+    assert again == run
+    config = getattr(again, where)
+    given = METHODS[where]
+    if isinstance(given, list):
+        (config,), (given,) = config, given
+    assert type(config) is getattr(mine, given["kind"].partition(":")[2])
+    assert given.items() <= config.model_dump().items()
+
+
+def test_in_python_the_class_is_the_table(mine):
+    own = mine.Vote(strength=0.5)
+    run = from_mapping(TREE | {"exchange": own}).run
+    assert run.exchange is own
+    assert 'kind = "mine:Vote"' in to_toml(run)
+
+
+@pytest.mark.parametrize(
+    ("table", "message"),
+    [
+        ({"kind": "mine:Vote", "strengt": 1}, 'strengt; did you mean "strength"'),
+        ({"kind": "mine:Vote", "strength": -1}, "exchange.strength = -1: must be greater than 0"),
+        ({"kind": "mine:Veto"}, "has no attribute 'Veto'"),
+        ({"kind": "nobody_has_this:Vote"}, "No module named 'nobody_has_this'. Python must find"),
+        ({"kind": "mine:VoteExchange"}, "write a class that derives from hpctrain.exchange.Exch"),
+        ({"kind": "mine:Lasso"}, "is another class; write a class that derives from hpctrain.exc"),
+        ({"kind": "mine:Field"}, "is a function; write a class"),
+        ({"kind": "os:system"}, "functions of Python's own library are not made for this"),
+        ({"kind": "mine:os_system"}, "functions of Python's own library are not made for this"),
+        ({"kind": "mine:Bare"}, "lacks the method build, which makes what runs"),
+        ({"kind": "mine:Named"}, "has a field `kind`: leave it out"),
+    ],
+)
+def test_what_is_wrong_with_a_method_is_said(table, message, mine):
+    source = '''
+from os import system as os_system
+class Bare(ExchangeTable):
+    """Nothing to run."""
+class Named(Vote):
+    kind: str = "named"
+'''
+    exec(source, vars(mine))
+    with pytest.raises(ConfigError, match=re.escape(message)):
+        from_mapping(TREE | {"exchange": table})
+
+
+def test_an_editor_takes_the_keys_of_any_class():
+    schema = file_schema()
+    for name in ("ExchangeTable", "RuleTable", "CustomBatch", "RegulariserTable"):
+        assert schema["$defs"][name]["additionalProperties"] is True
+    assert schema["$defs"]["Dense"]["additionalProperties"] is False
+
+
+def test_a_batch_policy_may_be_a_function_which_is_looked_for_when_training_starts():
+    table = {"kind": "nobody_has_this:make", "batch_max": 512}
+    policy = from_mapping(TREE | {"batch": table | {"args": {"every": 3}}}).run.batch
+    assert isinstance(policy, CustomBatch)
+    with pytest.raises(ConfigError, match="No module named 'nobody_has_this'"):
+        policy.build()
+    with pytest.raises(ConfigError, match="No module named 'nobody_has_this'"):
+        from_mapping(TREE | {"batch": table | {"patience": 3}})

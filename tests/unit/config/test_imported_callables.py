@@ -1,0 +1,78 @@
+"""Functions that a configuration names: which are called, and which are named or refused before."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from hpctrain.config_base import functions_from_elsewhere, load_function
+from hpctrain.errors import ConfigError
+
+
+@pytest.fixture
+def here(tmp_path, monkeypatch):
+    """The working directory, with modules in it that nobody has loaded."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    before = set(sys.modules)
+    yield tmp_path
+    for name in set(sys.modules) - before:
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["os:system", "subprocess:run", "builtins:eval", "own_one:system", "own_one:hidden"],
+)
+def test_python_s_own_functions_are_not_called(kind, here):
+    Path("own_one.py").write_text(
+        "from functools import partial\nfrom os import system\nhidden = partial(system, 'true')\n"
+    )
+    with pytest.raises(ConfigError, match=f'data.kind = "{kind}": functions of Python\'s own'):
+        load_function("data", kind)
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments"),
+    [
+        ("own_two:make", ()),
+        ("own_two:some", ()),
+        ("own_two:pick", ([],)),
+        ("own_two:Net", ()),
+        ("torch.utils.data:default_collate", ([],)),
+    ],
+)
+def test_functions_of_people_and_packages_are_called(kind, arguments, here):
+    Path("own_two.py").write_text(
+        "from functools import lru_cache, partial\nfrom operator import itemgetter\n"
+        "from collections import OrderedDict\n"
+        "@lru_cache\ndef make(): ...\n"
+        "some = partial(make)\npick = itemgetter(0)\nclass Net(OrderedDict): ...\n"
+    )
+    assert callable(load_function("data.collate", kind, *arguments))
+
+
+def test_a_place_where_everybody_may_put_files_brings_no_modules(here):
+    Path("own_three.py").write_text("def make(): ...\n")
+    here.chmod(0o1777)
+    with pytest.raises(ConfigError, match=r"No module named 'own_three'.*such as /tmp"):
+        load_function("data", "own_three:make")
+    here.chmod(0o755)
+    assert callable(load_function("data", "own_three:make"))
+
+
+def test_functions_from_elsewhere_are_named_and_not_loaded(here):
+    Path("own_four.py").write_text("raise SystemExit\n")
+    near = here / "runs"
+    near.mkdir()
+    tree = {
+        "data": {"kind": "own_four:make", "collate": "yaml_of_nobody:x"},
+        "model": {"kind": "cnn"},
+        "optimiser": {"kind": "torch.optim:RMSprop", "group": [{}, {"kind": "nobodys:x"}]},
+        "lr": {"schedule": "cosine"},
+    }
+    found = list(functions_from_elsewhere(tree, near))
+    assert found[0].startswith('optimiser.kind = "torch.optim:RMSprop" (/')
+    assert found[1:] == ['optimiser.group.kind = "nobodys:x"', 'data.collate = "yaml_of_nobody:x"']

@@ -1,0 +1,127 @@
+"""What a program gives in a dictionary: functions, classes, arrays, and what cannot be kept."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import hpctrain
+from hpctrain.config.loader import from_mapping, load
+from hpctrain.config.toml_write import to_toml
+from hpctrain.config_base import load_function
+from hpctrain.errors import ConfigError, UsageError
+from hpctrain.trainer.entrypoint import mpirun
+
+
+def net(spec):
+    return nn.Linear(spec.input_shape[0], spec.n_outputs)
+
+
+replaced = net
+
+
+def net(spec, width=4):  # noqa: F811 - as when a cell of a notebook runs again
+    return nn.Sequential(nn.Linear(spec.input_shape[0], width), nn.Linear(width, spec.n_outputs))
+
+
+def half(epoch, epochs):
+    return 0.5
+
+
+class Made:
+    def net(self, spec): ...
+
+
+def given(**tables):
+    tree = {
+        "data": {"kind": "synthetic"},
+        "model": {"kind": net},
+        "lr": {"base": 0.1},
+        "train": {"epochs": 1},
+    }
+    return from_mapping(tree | tables).run
+
+
+def test_functions_and_classes_are_written_down_by_name(tmp_path):
+    run = given(
+        model={"kind": net, "args": {"width": 8}},
+        optimiser={"kind": torch.optim.RMSprop},
+        lr={"base": 0.1, "schedule": half},
+        evaluate={"metrics": half},
+    )
+    assert run.model.kind == f"{__name__}:net"
+    assert load_function("model", run.model.kind, None) is net
+    assert load_function("optimiser", run.optimiser.kind, [], lr=1) is torch.optim.RMSprop
+    assert run.lr.schedule == run.evaluate.metrics == f"{__name__}:half"
+    (tmp_path / "run.toml").write_text(to_toml(run))
+    assert load(tmp_path / "run.toml").run == run
+
+
+def test_values_of_python_and_its_libraries_are_plain_ones():
+    run = given(
+        data={"kind": "synthetic", "root": Path("a/b"), "n_train": np.int64(96)},
+        model={"kind": "mlp", "widths": (8, 4)},
+        lr={"base": torch.tensor(0.5), "schedule": "step", "milestones": np.array([1.0, 2.0])},
+        train={"epochs": 1, "device": torch.device("cpu"), "dtype": torch.float64},
+    )
+    assert (run.data.root, run.data.n_train, run.model.widths) == ("a/b", 96, [8, 4])
+    assert (run.lr.base, run.lr.milestones) == (0.5, [1.0, 2.0])
+    assert (run.train.device, run.train.dtype) == ("cpu", "float64")
+
+
+@pytest.mark.parametrize(
+    ("model", "message"),
+    [
+        ({"kind": lambda spec: None}, "model.kind is a lambda. A run writes down the name"),
+        ({"kind": Made().net}, "model.kind is Made.net. A run"),
+        ({"kind": functools.partial(net, width=3)}, "arguments of its own go into args"),
+        ({"kind": replaced}, "an earlier net, which has been replaced since"),
+        ({"kind": nn.Linear(2, 2)}, "class Linear. Give a function that returns it"),
+        (nn.Linear(2, 2), ": model is an object of the class Linear. Give a function"),
+        ({"kind": net, "args": {"layer": nn.ReLU}}, "model.args.layer is ReLU"),
+        ({"kind": net, "args": {"weights": np.ones(2)}}, "holds numbers, texts and lists"),
+    ],
+)
+def test_what_a_run_could_not_find_again_is_refused(model, message):
+    with pytest.raises(ConfigError) as caught:
+        given(model=model)
+    assert message in str(caught.value)
+
+
+def test_a_function_inside_another_is_refused():
+    def inner(spec): ...
+
+    with pytest.raises(ConfigError, match="outside of other functions"):
+        given(model={"kind": inner})
+
+
+def test_functions_of_a_notebook_are_not_looked_for_elsewhere():
+    with pytest.raises(ConfigError, match=r"defines gone, .* another process"):
+        load_function("model", "__main__:gone")
+    tree = {"data": {"kind": "digits"}, "model": {"kind": "__main__:net"}, "lr": {"base": 0.1}}
+    with pytest.raises(UsageError, match="a job does not see the functions of this notebook"):
+        hpctrain.submit({**tree, "name": "a", "train": {"epochs": 1}}, scheduler="slurm")
+
+
+def test_tab_shows_what_there_is_to_call():
+    assert dir(hpctrain) == sorted(hpctrain.__all__)
+    assert {"train", "submit", "attach", "track"} <= set(dir(hpctrain))
+
+
+@pytest.mark.parametrize(
+    ("user", "cores", "library", "words"),
+    [
+        (0, 2, "Open MPI v5.0.11", "mpirun --allow-run-as-root --oversubscribe -n 4"),
+        (1000, 16, "Open MPI v5.0.11", "mpirun -n 4"),
+        (0, 2, "MPICH Version: 5.0.2", "mpirun -n 4"),
+    ],
+)
+def test_the_next_command_works_for_root_and_on_few_cores(user, cores, library, words, monkeypatch):
+    monkeypatch.setattr("os.getuid", lambda: user)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(cores)))
+    assert mpirun(4, library) == words

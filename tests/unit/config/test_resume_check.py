@@ -1,0 +1,122 @@
+"""What a start with other settings does to a run that is complete, and what it says of one."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from data_files import write_mnist
+from typer.testing import CliRunner
+
+from hpctrain.analysis.report.html_page import page
+from hpctrain.analysis.report.run_history import load_history
+from hpctrain.cli.main import app
+from hpctrain.config.loader import load
+from hpctrain.config.toml_write import to_toml
+from hpctrain.errors import UsageError
+from hpctrain.runs import status_text
+from hpctrain.runs.status import read_status
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import run_threads
+
+SMALL = ["model.kind=mlp", "model.widths=[4]", "train.steps=2", "record.progress=none"]
+
+
+def train(folder: Path, *settings: str) -> int:
+    loaded = load(None, [*SMALL, *settings])
+    options = Options(out=folder, resume="auto")
+    return run_threads(1, lambda comm: run_on(World(comm), loaded, options))[0].step
+
+
+def test_a_run_that_auto_finds_keeps_its_settings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for number, settings in enumerate(([*SMALL, "lr.base=0.01", "train.steps=300"], []), start=1):
+        options = Options(resume="auto", walltime_s=0.001)
+        run_threads(1, lambda comm, s=settings, o=options: run_on(World(comm), load(None, s), o))
+        kept = load("runs/digits-001/config.toml").run
+        assert (kept.lr.base, kept.model.kind, kept.train.steps) == (0.01, "mlp", 300)
+        assert read_status(Path("runs/digits-001")).attempt == number
+
+
+def test_a_run_writes_down_how_its_images_were_scaled(tmp_path, monkeypatch):
+    """Others are scaled alike by `hpctrain evaluate`, whatever their own mean is."""
+    images = write_mnist(tmp_path)["train-images-idx3-ubyte"]
+    keys = ["data.kind=idx", f"data.root={tmp_path}"]
+    assert train(tmp_path / "run", *keys) == 2
+    found = load(tmp_path / "run/config.toml").run.data
+    assert [*found.mean, *found.std] == pytest.approx([images.mean() / 255, images.std() / 255])
+    assert train(tmp_path / "run", *keys) == 2, "the same settings"
+
+
+def test_a_start_that_makes_no_step_changes_no_file(tmp_path):
+    run = tmp_path / "run"
+    assert train(run, "train.steps=3") == 3
+
+    def files():
+        found = [path for path in run.rglob("*") if path.is_file() and path.parent.name != "logs"]
+        return {path: path.read_bytes() for path in found if "claims" not in path.parts}
+
+    written = files()
+    for length in ("train.steps=2", "train.steps=3"):
+        assert train(run, length) == 3
+        assert files() == written
+        with pytest.raises(Exception, match=r"whole length, .* lr.base = 0.1, not 0.5"):
+            train(run, "lr.base=0.5", length)
+    status = run / "status.json"
+    status.write_text(status.read_text().replace('"complete"', '"stopped"'))
+    with pytest.raises(Exception, match=r"lr.base = 0.1, not 0.5"):
+        train(run, "lr.base=0.5", "train.steps=2")
+    assert (run / "config.toml").read_bytes() == written[run / "config.toml"]
+
+
+def test_settings_that_change_are_told_from_their_first_step_on(tmp_path, capsys):
+    run = tmp_path / "run"
+    train(run, "data.prefetch=0")
+    train(run, "train.steps=4", "lr.base=0.05", "record.every_steps=1", "record.progress=plain")
+    words = "lr.base 0.1 -> 0.05, train.steps 2 -> 4 from step 3"
+    assert words in capsys.readouterr().out
+    assert f"changed      {words}\n" in status_text.status(run)
+    assert words in status_text.logs(run)
+    history = load_history(run)
+    assert history.changes == [(3, words)]
+    assert history.changed_at("samples") == [3 * 64]
+    assert f"dotted line: {words.replace('>', '&gt;')}" in page([history], [""])
+
+    # What was trained since the checkpoint is lost, and with it the change.
+    shutil.rmtree(run / "checkpoints/step-00000004")
+    train(run, "train.steps=5", "lr.base=0.1")
+    assert [text for _, text in load_history(run).changes] == ["train.steps 2 -> 5 from step 3"]
+
+
+def test_other_settings_want_another_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run = Path("runs/digits")
+    assert train(run) == 2
+    written = (run / "config.toml").read_text()
+    with pytest.raises(Exception, match="lr.base = 0.1, not 0.01") as refused:
+        train(run, "lr.base=0.01")
+    assert isinstance(refused.value.__cause__, UsageError)
+    assert (run / "config.toml").read_text() == written
+    assert train(run, "record.every_steps=7", "data.prefetch=0") == 2, "the same model"
+    assert train(run, "lr.base=0.01", "train.steps=3") == 3, "a longer run goes on"
+
+    monkeypatch.setenv("PATH", str(tmp_path))  # no scheduler of this place is asked
+    words = ["submit", "--scheduler=slurm", "--dry-run", *(f"--set={text}" for text in SMALL[:2])]
+    for folder, seeds in (("digits", []), ("digits-seed-0", ["--seeds=0"])):
+        run = run.rename(run.with_name(folder))
+        done = CliRunner().invoke(app, [*words, "--set=train.steps=3", "--set=lr.base=0.3", *seeds])
+        with pytest.raises(UsageError, match="Give another folder"):
+            raise done.exception
+
+    Path("digits.toml").write_text(to_toml(load(None, SMALL).run))
+    started = []
+    monkeypatch.setattr(
+        "hpctrain.launch.sweep._run", lambda words, variables: started.append(words[-2]) or 0
+    )
+    for steps, count in ((3, 1), (9, 2)):
+        more = [f"--set=train.steps={steps}", "--set=lr.base=0.01"]
+        done = CliRunner().invoke(app, ["sweep", "digits.toml", "--seeds=0,1", *more])
+        assert (done.exit_code, len(started)) == (0, count), "complete, but not of that length"
+        started.clear()

@@ -1,0 +1,115 @@
+"""Configurations as a person mistypes them, and what the answer must say to write."""
+
+from __future__ import annotations
+
+import pytest
+
+from hpctrain.config.loader import from_mapping, load
+from hpctrain.config.toml_read import line_of
+from hpctrain.errors import ConfigError
+
+FILE = """[data]
+kind = "digits"
+[model]
+kind = "mlp"
+[lr]
+base = 0.1  # tuned
+[batch]
+batch_global = 64
+[train]
+epochs = 1
+"""
+BASE, LAST = "base = 0.1", "epochs = 1"
+
+SLIPS = [
+    # TOML
+    (BASE, "base=0,1", 6, "write: base=0.1"),
+    (BASE, "base = .1", 6, "write: base = 0.1"),
+    (BASE, "base: 0.1", 6, "write: base = 0.1"),
+    (BASE, "base = 0.1;", 6, "write: base = 0.1"),
+    (BASE, "base = 0.2 / 2", 6, "write the result"),
+    (BASE, "base = 0.1\nbase = 0.2", 7, "base stands there twice, first on line 6"),
+    ('"digits"', "“digits”", 2, 'write: kind = "digits"'),
+    ('"digits"', "„digits“", 2, 'write: kind = "digits"'),
+    ('"digits"', "digits", 2, 'write: kind = "digits"'),
+    ('"digits"', '"digits', 2, 'write: kind = "digits"'),
+    ('"digits"', '"digits"\nroot = ~/data', 3, 'write: root = "~/data"'),
+    (LAST, "epochs = 1\ncompile = True", 11, "write: compile = true"),
+    (LAST, "epochs = 1\nthreads = None", 11, "leave the key out"),
+    ("batch_global = 64", "batch_global = 1,024", 8, "write: batch_global = 1024"),
+    ("[lr]", "lr:", 5, "write: [lr]"),
+    ("[train]\n", "[train] ", 9, "write: [train]\n           epochs = 1"),
+    (
+        "[train]",
+        '[lr]\nschedule = "cosine"\n[train]',
+        9,
+        "[lr] stands there twice, first on line 5",
+    ),
+    # keys of other programs, and in another table
+    ("batch_global", "batch_size", 8, 'unknown key batch.batch_size; did you mean "batch_global"?'),
+    ("base", "lr", 6, 'unknown key lr.lr; did you mean "base"?'),
+    ("epochs", "max_epochs", 10, 'did you mean "epochs"?'),
+    ("[train]", "[optimizer]\n[train]", 9, 'did you mean "optimiser"?'),
+    (LAST, "epochs = 1\nmomentum = 0.9", 11, 'did you mean "momentum" in [optimiser]?'),
+    (LAST, "epochs = 1\nseed = 3", 11, 'did you mean "seed" above all tables?'),
+    (LAST, "epochs = 1\ngpus = 4", 11, "the launcher says how many"),
+    # values
+    (LAST, 'epochs = 1\nprecision = "16-mixed"', 11, 'did you mean "bfloat16"?'),
+    (BASE, 'base = "0,1"', 6, "must be a number, such as 0.5; write 0.1"),
+    (BASE, 'base = 1\nschedule = "linear"', 7, "wsd, step, package.module:function"),
+    ('"mlp"', '"mlp"\nwidths = 32', 5, "must be a list, such as [16, 32]; write [32]"),
+    ('"mlp"', '"mine.net"', 4, 'did you mean "mine:net"?'),
+    ('"mlp"', '"mine.py:net"', 4, 'write "mine:net"'),
+    ("[train]", '[evaluate]\nmetrics = "mine.f1"\n[train]', 10, 'write "mine:f1"'),
+    ("[train]", '[sync]\nkind = "average"\n[train]', 9, "write [[sync]], not [sync]"),
+    (
+        '[model]\nkind = "mlp"',
+        "",
+        None,
+        'table model is missing, such as [model] with kind = "cnn"',
+    ),
+]
+
+
+@pytest.mark.parametrize(("right", "typed", "line", "answer"), SLIPS)
+def test_the_answer_names_the_line_and_what_to_write(tmp_path, right, typed, line, answer):
+    assert right in FILE
+    path = tmp_path / "a.toml"
+    path.write_text(FILE.replace(right, typed, 1))
+    with pytest.raises(ConfigError) as caught:
+        load(path)
+    said = str(caught.value)
+    assert said.startswith(f"{path}, line {line}: " if line else f"{path}: "), said
+    assert answer in said
+    assert said.count(str(path)) == 1, "one mistake, one message"
+    assert "pattern" not in said
+
+
+def test_on_the_command_line_and_in_python_the_whole_key_is_told():
+    with pytest.raises(
+        ConfigError, match=r'--set: unknown key epochs; did you mean "train.epochs"'
+    ):
+        load(None, ["epochs=3"])
+    with pytest.raises(ConfigError, match="lr = 0.1: must be a table.* write lr.base = 0.1"):
+        load(None, ["lr=0.1"])
+    with pytest.raises(ConfigError, match=r'key lr.base; did you mean \{"lr": \{"base": ...\}\}'):
+        from_mapping({"lr.base": 0.1})
+
+
+def test_a_line_is_found_in_any_toml():
+    text = 'a = """\nb = 1\n"""\n[[c]]\nb = [\n  1,\n]\n[[c]]\n"b" = 2\nd.e = { f = 3 }\n'
+    places = {
+        ("a",): 1,
+        ("c", 0): 4,
+        ("c", 0, "b"): 5,
+        ("c", 1, "b"): 9,
+        ("c", 1, "d", "e", "f"): 10,
+    }
+    assert {key: line_of(text, key) for key in places} == places
+    assert line_of(text, ("nothing",)) == 0
+
+
+@pytest.mark.parametrize("kind", ["digits.", "digits,", "\uff44\uff49\uff47\uff49\uff54\uff53"])
+def test_a_kind_with_punctuation_or_in_full_width(kind):
+    with pytest.raises(ConfigError, match='did you mean "digits"'):
+        from_mapping({"data": {"kind": kind}})

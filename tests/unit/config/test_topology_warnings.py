@@ -1,0 +1,136 @@
+"""Methods that a layout leaves idle, and what is refused before a job is queued."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hpctrain.config.loader import load, validate
+from hpctrain.config.topology_warnings import layout_warnings
+from hpctrain.errors import ConfigError
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import run_threads
+
+CONFIGS = Path(__file__).resolve().parents[3] / "configs"
+HOROVOD = "exchange.dense_backend=horovod"
+ASYNCHRONOUS = ["exchange.kind=none", 'sync=[{kind="leader", asynchronous=true}]']
+FLOAT64 = ["exchange.kind=none", "train.dtype=float64"]
+
+
+def warnings(name: str, nodes: int, ranks: int, *overrides: str) -> list[str]:
+    return layout_warnings(load(CONFIGS / f"{name}.toml", overrides).run, nodes, ranks)
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes", "ranks", "overrides"),
+    [
+        ("full", 4, 2, []),
+        ("full", 2, 2, []),
+        ("full", 1, 8, ["exchange.scope=size:2", "topology.groups=size:4"]),
+        ("flagship", 4, 2, [HOROVOD]),
+        ("flagship", 4, 2, ["topology.groups=switch"]),
+        ("digits", 1, 1, []),
+        ("digits", 4, 1, []),
+    ],
+)
+def test_no_warning_where_every_method_acts(name, nodes, ranks, overrides):
+    assert warnings(name, nodes, ranks, *overrides) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes", "ranks", "overrides", "idle", "remedy"),
+    [
+        ("full", 1, 4, [], "(leader and qsparse) do nothing", "exchange.scope=size:2"),
+        ("full", 4, 1, [], "one rank per node: there is no dense", "exchange.scope=size:2"),
+        ("full", 4, 2, ["topology.groups=node"], "leader over group", "topology.groups=size:4"),
+        ("flagship", 1, 4, [], "one group: the [[sync]] rules", "topology.groups=size:2"),
+        ("flagship", 1, 4, [], "top-k does nothing", "exchange.hierarchy=false"),
+        ("flagship", 2, 2, [], "one group: the [[sync]] rules", "topology.groups=size:2"),
+    ],
+)
+def test_a_warning_names_the_setting_that_ends_it(name, nodes, ranks, overrides, idle, remedy):
+    (text,) = [text for text in warnings(name, nodes, ranks, *overrides) if idle in text]
+    assert remedy.replace("=", " = ") in text.replace('"', "")
+    assert not any(idle in text for text in warnings(name, nodes, ranks, *overrides, remedy))
+
+
+def test_top_k_acts_between_the_gpus_of_a_node():
+    run = load(CONFIGS / "fashion-topk.toml").run
+    assert len(layout_warnings(run, 1, 4)) == 1
+    assert layout_warnings(run, 1, 4, gpus=True) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes", "ranks", "overrides", "words"),
+    [
+        ("full", 1, 1, [], "one rank: the [[sync]] rules do nothing"),
+        ("flagship", 4, 1, [HOROVOD], "Horovod has no dense sum"),
+        ("full", 100, 2, [], "will be refused: batch.batch_global = 128 leaves"),
+        ("full", 1, 4, ["topology.groups=size:2"], "would cut a replica"),
+        ("full", 2, 2, ["topology.groups=[[0, 1]]"], "no group has rank(s) 2, 3"),
+        ("fashion-gossip", 3, 1, ['sync=[{kind="gossip", matrix=[[1.0]]}]'], "are 3 replicas"),
+    ],
+)
+def test_other_warnings(name, nodes, ranks, overrides, words):
+    (text,) = warnings(name, nodes, ranks, *overrides)
+    assert words in text
+
+
+@pytest.mark.parametrize(
+    ("overrides", "words"),
+    [
+        ([*ASYNCHRONOUS, "lr.kind=adascale", "lr.reference_batch=8"], '"adascale" compares'),
+        ([*ASYNCHRONOUS, "batch.measure=on"], 'batch.measure = "on" compares'),
+        ([*FLOAT64, 'sync=[{kind="qsparse"}]'], '"qsparse" sends float32'),
+        ([*FLOAT64, 'sync=[{kind="average", wire_dtype="int4"}]'], '"int4" sends float32'),
+        (["evaluate.keep_best=f1"], "need a function in evaluate.metrics"),
+        (["exchange.scope=size:0"], "(allowed: world, switch, group, node, numa, size:N)"),
+        (["exchange.scope=nod"], 'did you mean "node"'),
+        (["exchange.kind=topk", HOROVOD, "exchange.hierarchy=false"], "no such sum"),
+        (["exchange.kind=topk", HOROVOD, "train.device=cuda"], "on GPUs every rank"),
+    ],
+)
+def test_loading_refuses_what_no_start_would_take(overrides, words):
+    with pytest.raises(ConfigError) as raised:
+        load(CONFIGS / "fashion-cnn.toml", overrides)
+    assert words in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("groups", "words"), [("racks", "choose node, numa"), ("[[0, 1], [1]]", "must not overlap")]
+)
+def test_loading_refuses_groups_that_fit_no_machine(groups, words):
+    with pytest.raises(ConfigError, match=words):
+        load(CONFIGS / "full.toml", [f"topology.groups={groups}"])
+
+
+def test_a_run_that_began_on_one_rank_keeps_its_settings():
+    tree = load(CONFIGS / "fashion-cnn.toml", ASYNCHRONOUS).tree
+    tree["batch"]["measure"] = "on"
+    assert validate(tree, "a run", {}, of_a_run=True).batch.measure == "on"
+
+
+def test_the_start_lines_name_the_methods_and_the_idle_ones(tmp_path, capfd):
+    text = (
+        (CONFIGS / "full.toml").read_text().replace('"idx"\nfolder = "fashion-mnist"', '"digits"')
+    )
+    (tmp_path / "full.toml").write_text(text.replace("epochs = 3", "samples = 128"))
+    loaded = load(tmp_path / "full.toml", ["record.progress=plain"])
+    run_threads(2, lambda comm: run_on(World(comm), loaded, Options(out=tmp_path / "run")))
+    shown = " ".join(capfd.readouterr().out.split())
+    assert "normtest sets it from the measured gradient diversity, up to 512" in shown
+    assert "1 replica: leader over group every 4 steps" in shown
+    assert "(top-k of 5 % by a sparse all-gather)" in shown
+    assert f"caution {warnings('full', 1, 2)[0]}" in shown
+
+
+def test_the_warnings_load_nothing_large():
+    code = (
+        "import sys, hpctrain.config.topology_warnings; "
+        "sys.exit(bool({'numpy', 'torch', 'mpi4py'} & set(sys.modules)))"
+    )
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

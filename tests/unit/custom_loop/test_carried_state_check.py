@@ -1,0 +1,101 @@
+"""Whether a loop holds tensors over from one step to the next, which no checkpoint has."""
+
+from __future__ import annotations
+
+import sys
+
+import numpy as np
+import pytest
+import torch
+
+from hpctrain.custom_loop.resume.carried_state_check import noting_held_over
+from hpctrain.errors import say
+
+
+def steps(count):
+    """As `sync.steps` of a tracked loop."""
+    return noting_held_over(iter(range(count)), sys._getframe(1), lambda _, text: say(text))
+
+
+def draw():
+    return torch.zeros(2), torch.ones(2)
+
+
+def ahead():
+    """nanoGPT's loop."""
+    x, y = draw()
+    best, began, mean = torch.tensor(9.0), 0, -1.0
+    for step in steps(2):
+        if step % 2 == 0:
+            losses = {"val": x.mean()}
+            if losses["val"] < best:
+                best = losses["val"]
+        for _ in range(2):
+            loss = (x - y).sum()
+            x, y = draw()
+        mean = 0.9 * mean + 0.1 * float(loss)
+        began = began + 1
+
+
+def ahead_under_a_bar():
+    batch = {"inputs": draw()}
+    for _, _ in zip(
+        range(2),
+        enumerate(steps(2)),
+        strict=False,
+    ):
+        loss = sum(one.sum() for one in batch["inputs"])
+        batch = {"inputs": draw(), "loss": loss}
+
+
+def state_of_an_environment():
+    seen = np.zeros(3)
+    for _ in steps(3):
+        with torch.no_grad():
+            action = torch.from_numpy(seen).sum()
+        seen = seen + float(action)
+
+
+def hidden_state():
+    hidden = None
+    for step in steps(3):
+        if step == 0:
+            hidden = torch.zeros(4)
+        hidden = hidden.tanh()
+
+
+def in_step():
+    """All is fetched in the step that uses it."""
+    x, rows = draw()
+    for step in steps(3):
+        if step:
+            x, y = draw()
+        else:
+            x, (y, _) = torch.ones(2), draw()
+        rows = [x * y for y in draw()]
+        for x in rows:
+            y = x
+        rows = torch.stack([x, y])
+
+
+def one_step():
+    x = draw()
+    for _ in steps(1):
+        x = (x, draw())
+
+
+@pytest.mark.parametrize(
+    ("loop", "names"),
+    [
+        (ahead, "x, y"),
+        (ahead_under_a_bar, "batch"),
+        (state_of_an_environment, "seen"),
+        (hidden_state, "hidden"),
+        (in_step, None),
+        (one_step, None),
+    ],
+)
+def test_what_a_loop_holds_over_is_named(loop, names, capfd):
+    loop()
+    said = capfd.readouterr().err
+    assert f"the loop holds {names} over" in said if names else not said

@@ -1,0 +1,237 @@
+"""Scripts that keep their own loop go on after a stop, whatever optimizer they have."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+import torch
+from contract.custom_loops import batch, square
+from torch import nn
+
+from hpctrain import attach, reconcile, track
+from hpctrain.errors import EXIT_STOPPED, UsageError
+from hpctrain.sync import Average
+from hpctrain.transport.threads import RankError, run_threads
+
+
+class Signs(torch.optim.Optimizer):
+    """One of a person's own, which knows nothing of torch's options."""
+
+    def __init__(self, params, lr):
+        super().__init__(params, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        loss = closure() if closure else None
+        for group in self.param_groups:
+            for p in group["params"]:
+                seen = self.state[p]["seen"] = self.state[p].get("seen", 0) + 1
+                p.sub_(p.grad.sgn(), alpha=group["lr"] / seen)
+        return loss
+
+
+class Rows(nn.EmbeddingBag):
+    """Numbers taken as rows of a table, with sparse gradients."""
+
+    def __init__(self):
+        super().__init__(30, 1, sparse=True, mode="sum", dtype=torch.float64)
+
+    def forward(self, x):
+        return super().forward((x.abs() * 7).long() % 30)
+
+
+class Waves(nn.Module):
+    """With complex weights."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.randn(3, 1, dtype=torch.cdouble))
+
+    def forward(self, x):
+        return (torch.fft.rfft(x) @ self.weight).abs()
+
+
+def script(comm, out, kind, stop_at=None):
+    """Four updates, whatever of them are left."""
+    torch.manual_seed(0)
+    sparse = kind is torch.optim.SparseAdam
+    model = Rows() if sparse else nn.Linear(4, 1, bias=False, dtype=torch.float64)
+    if kind is Signs:
+        model = Waves()
+    optimizer = kind(model.parameters(), lr=0.01)
+    sync = attach(model, optimizer, comm=comm)
+    sync.track(out=out)
+
+    for step in sync.steps(4):
+        if step == stop_at:
+            sync._script.tracking._keeper.stop._stop_file_seen = True
+
+        def closure(step=step):
+            inputs, targets = batch(step, slice(comm.rank, None, 2))
+            optimizer.zero_grad()
+            loss = square(model(inputs), targets)
+            loss.backward()
+            return loss
+
+        optimizer.step(closure)
+    sync.join()
+    return [torch.view_as_real(p.detach() + 0j).tolist() for p in model.parameters()]
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [torch.optim.Muon, torch.optim.Adafactor, torch.optim.LBFGS, torch.optim.SparseAdam, Signs],
+    ids=lambda kind: kind.__name__,
+)
+def test_a_run_with_any_optimizer_goes_on(tmp_path, kind):
+    whole = run_threads(2, lambda comm: script(comm, tmp_path / "whole", kind))
+    with pytest.raises(RankError) as caught:
+        run_threads(2, lambda comm: script(comm, tmp_path / "parts", kind, stop_at=2))
+    assert isinstance(caught.value.__cause__, SystemExit)
+    assert caught.value.__cause__.code == EXIT_STOPPED
+    assert run_threads(2, lambda comm: script(comm, tmp_path / "parts", kind)) == whole
+
+
+def muon_and_adamw(comm, out, door, stop_at=None):
+    """Six updates of a model with an optimizer for its matrix and one for the rest."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 1)).double()
+    muon = torch.optim.Muon([model[0].weight], lr=0.05)
+    adamw = torch.optim.AdamW([model[0].bias, *model[2].parameters()], lr=0.01)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(muon, 0.7)
+    if door is attach:
+        sync = attach(model, [muon, adamw], comm=comm)
+        sync.track(out=out, schedule=schedule)
+    else:
+        sync = track(model, [muon, adamw], comm=comm, out=out, schedule=schedule)
+    for step in sync.steps(6):
+        if step == stop_at:
+            sync._script.tracking._keeper.stop._stop_file_seen = True
+        inputs, targets = batch(step, slice(comm.rank, None, comm.size))
+        square(model(inputs), targets).backward()
+        muon.step()
+        adamw.step()
+        schedule.step()
+        model.zero_grad()
+    sync.join()
+    return [p.tolist() for p in model.parameters()]
+
+
+@pytest.mark.parametrize(("door", "ranks"), [(attach, 2), (track, 1)])
+def test_two_optimizers_of_a_model_go_on(tmp_path, capfd, door, ranks):
+    whole = run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "whole", door))
+    with pytest.raises(RankError):
+        run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "parts", door, stop_at=3))
+    assert run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "parts", door)) == whole
+    assert "not saved" not in capfd.readouterr().err
+
+
+class Ahead:
+    """A batch that is fetched before the update that comes first."""
+
+    def __init__(self, as_text):
+        self.as_text = as_text
+        self.batch = torch.randn(2, 4, dtype=torch.float64)
+
+    def fetch(self):
+        found, self.batch = self.batch, torch.randn(2, 4, dtype=torch.float64)
+        return found
+
+    def state_dict(self):
+        return {"batch": self.batch.tolist() if self.as_text else self.batch}
+
+    def load_state_dict(self, state):
+        self.batch = torch.as_tensor(state["batch"], dtype=torch.float64)
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+def test_a_batch_fetched_ahead_is_kept_by_an_object(tmp_path, capfd, as_text):
+    """Each rank has its own. With other ranks than wrote it, all begin with that of rank 0."""
+
+    def rank_program(comm, out, stop_at=None):
+        torch.manual_seed(comm.rank)
+        model = nn.Linear(4, 1, dtype=torch.float64)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with attach(model, optimizer, comm=comm) as sync:
+            batches, seen = Ahead(as_text), []
+            sync.track(out=tmp_path / out, batches=batches)
+            for step in sync.steps(5):
+                if step == stop_at:
+                    sync._script.tracking._keeper.stop._stop_file_seen = True
+                seen.append(batches.fetch())
+                model(seen[-1]).square().mean().backward()
+                sync.step()
+            return [part.tolist() for part in (model.weight, *seen[-2:])]
+
+    whole = run_threads(2, lambda comm: rank_program(comm, "whole"))
+    with pytest.raises(RankError):
+        run_threads(2, lambda comm: rank_program(comm, "parts", stop_at=2))
+    shutil.copytree(tmp_path / "parts", tmp_path / "fewer")
+    assert run_threads(2, lambda comm: rank_program(comm, "parts")) == whole
+    assert run_threads(1, lambda comm: rank_program(comm, "fewer"))[0][1] == whole[0][1]
+    assert "holds" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("loops", [1, 6])
+def test_each_replica_goes_on_with_what_it_has(tmp_path, loops):
+    """Also with whole numbers and text, which are equal on all ranks that train one model."""
+
+    def rank_program(comm, out, stop_at=None):
+        model = nn.Linear(4, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        held = {"batch": torch.tensor([comm.rank]), "best": comm.rank, "name": f"rank {comm.rank}"}
+        with reconcile(model, optimizer, Average(every=2), comm=comm) as sync:
+            sync.track(out=tmp_path / out, held=held)
+            for _ in range(loops):
+                for step in sync.steps(24 // loops):
+                    if step == stop_at:
+                        sync._script.tracking._keeper.stop._stop_file_seen = True
+                    held["batch"] = held["batch"] + 1
+                    held["best"] *= 2
+                    optimizer.step()
+        return held
+
+    whole = run_threads(2, lambda comm: rank_program(comm, "whole"))
+    with pytest.raises(RankError) as caught:
+        run_threads(2, lambda comm: rank_program(comm, "parts", stop_at=1))
+    assert isinstance(caught.value.__cause__, SystemExit)
+    assert run_threads(2, lambda comm: rank_program(comm, "parts")) == whole
+
+
+def test_an_optimizer_that_is_not_saved_is_named(tmp_path, capfd):
+    """Programs for sharpness-aware minimisation keep one inside, whose state theirs lacks."""
+
+    def rank_program(comm):
+        model = nn.Linear(4, 1, dtype=torch.float64)
+        plain = torch.optim.SGD([model.bias], lr=0.1)
+        known, unknown = (
+            torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9) for _ in range(2)
+        )
+        with attach(model, plain, comm=comm) as sync:
+            sync.track(out=tmp_path / "run", known=known)
+            for step in sync.steps(2):
+                inputs, targets = batch(step, slice(comm.rank, None, 2))
+                square(model(inputs), targets).backward()
+                for optimizer in (plain, known, unknown):
+                    optimizer.step()
+
+    run_threads(2, rank_program)
+    assert capfd.readouterr().err.count("SGD, is not saved") == 1
+
+
+def test_a_complete_script_that_is_started_again_fails_for_nothing_that_its_loop_makes(tmp_path):
+    """As `print(loss)` behind the loop does: a job that is requeued by mistake ends with 0."""
+
+    def rank_program(comm, count):
+        model = nn.Linear(2, 1)
+        with attach(model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm) as sync:
+            sync.track(out=tmp_path / "run")
+            for _ in sync.steps(count):
+                model(torch.ones(1, 2)).mean().backward()
+                sync.step()
+            ask = sync._script.tracking.was_complete
+            return ask(NameError("loss")), ask(UsageError("no folder"))
+
+    for count, past in ((2, False), (2, True), (3, False)):
+        assert run_threads(2, lambda comm, n=count: rank_program(comm, n)) == [(past, False)] * 2

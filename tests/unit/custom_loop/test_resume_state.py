@@ -1,0 +1,480 @@
+"""All that a script gives to `track` comes back after a stop, as through torch's own state_dict."""
+
+from __future__ import annotations
+
+import json
+import random
+import threading
+from collections import deque
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.custom_loop.resume.state_adapters import Entries, Kept
+from hpctrain.errors import ConfigError
+from hpctrain.models import checksum
+from hpctrain.models.module_state import load_module_state, module_state
+from hpctrain.runs.checkpoint import manifest, tensor_reader
+from hpctrain.runs.checkpoint.snapshot import SnapshotMemory
+from hpctrain.runs.model_export import export_model
+from hpctrain.runs.resume_warnings import read_warnings
+from hpctrain.state import Placed, State
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import RankError, run_threads
+from tests.fake_gpu import GPU, one_gpu
+from tests.resuming import Script, assert_exact, mlp, run
+
+
+def exact(make, folder, ranks=1, **more):
+    run_threads(ranks, lambda comm: assert_exact(make, comm, folder, **more))
+    assert not read_warnings(folder / "stopped")
+
+
+def configured(comm, model, steps, out):
+    tables = {"data": {"kind": "digits"}, "model": {"kind": model}, "train": {"steps": steps}}
+    run_on(
+        World(comm), from_mapping(tables | {"lr": {"base": 0.05}}), Options(out=out, resume="auto")
+    )
+
+
+def newest(folder):
+    return manifest.latest(folder / "checkpoints").path
+
+
+class Ramp(nn.Module):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return x * self.calls / 12
+
+    def get_extra_state(self):
+        return {"calls": self.calls, "dtype": torch.float32}
+
+    def set_extra_state(self, state):
+        self.calls = state["calls"]
+
+
+class Queue(nn.Module):
+    def __init__(self, first):
+        super().__init__()
+        self.register_buffer("seen", first)
+
+    def forward(self, x):
+        self.seen = x.detach() if self.seen is None else torch.cat([self.seen, x.detach()])
+        return x + self.seen.mean()
+
+
+class Observer(nn.Module):
+    """Its buffer takes its shape in the first pass, and its load hook resizes it."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("peak", torch.zeros(1))
+
+    def forward(self, x):
+        self.peak = torch.maximum(self.peak, x.detach().abs().amax(0))
+        return x / self.peak
+
+    def _load_from_state_dict(self, state, prefix, *args):
+        self.peak.resize_(state[prefix + "peak"].shape)
+        super()._load_from_state_dict(state, prefix, *args)
+
+
+def with_hooks():
+    """Hooks add an entry, and round the weights that they hand out."""
+    net = mlp()
+    net.gain = 1.0
+
+    def fade(module, inputs, outputs):
+        module.gain *= 0.9
+        return outputs * module.gain
+
+    def save(module, state, prefix, _):
+        state.update({name: value.half() for name, value in state.items()}, gain=module.gain)
+
+    net.register_forward_hook(fade)
+    net._register_state_dict_hook(save)
+    net._register_load_state_dict_pre_hook(lambda state, *_: setattr(net, "gain", state["gain"]))
+    return net
+
+
+def lazy():
+    torch.manual_seed(0)
+    return mlp().append(nn.LazyLinear(4))
+
+
+MODELS = {
+    "extra state": lambda: mlp().append(Ramp()),
+    "buffer that is None": lambda: mlp().append(Queue(None)),
+    "empty buffer": lambda: mlp().append(Queue(torch.empty(0))),
+    "buffer of a late shape": lambda: mlp().append(Observer()),
+    "activation checkpointing": lambda: mlp().append(checkpoint_wrapper(nn.BatchNorm1d(4))),
+    "hooks": with_hooks,
+    "lazy module": lazy,
+}
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_model_comes_back_whole(name, tmp_path):
+    exact(lambda: Script(MODELS[name]()), tmp_path)
+
+
+LOCAL = threading.local()
+"""What a configured run's model function and its rank tell each other."""
+
+
+def ramped(spec):
+    LOCAL.ramp = Ramp()
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10), LOCAL.ramp)
+
+
+def test_a_configured_run_saves_extra_state_too(tmp_path):
+    def train(comm, steps):
+        configured(comm, ramped, steps, tmp_path / "run")
+        return LOCAL.ramp.calls
+
+    first = run_threads(1, lambda comm: train(comm, 30))[0]
+    assert run_threads(1, lambda comm: train(comm, 31))[0] > first
+
+
+def test_an_export_has_the_plain_names_and_extra_tensors(tmp_path):
+    class Counting(Ramp):
+        def get_extra_state(self):
+            return torch.tensor(self.calls)
+
+    net = mlp().append(checkpoint_wrapper(nn.BatchNorm1d(4))).append(Counting())
+    run_threads(1, lambda comm: run(Script(net), comm, tmp_path / "run"))
+    export_model(newest(tmp_path / "run"), tmp_path / "model.safetensors")
+    found = load_file(tmp_path / "model.safetensors")
+    assert (found.keys(), found["4._extra_state"]) == (net.state_dict().keys(), 12)
+
+
+def test_the_format_is_new_only_where_an_older_reader_would_lose_something(tmp_path):
+    for name, net in (("plain", mlp()), ("extra", mlp().append(Ramp()))):
+        run_threads(1, lambda comm, n=name, net=net: run(Script(net), comm, tmp_path / n))
+    states = [newest(tmp_path / name) / "state.json" for name in ("plain", "extra")]
+    assert [json.loads(state.read_text())["format"] for state in states] == [1, 3]
+
+
+def test_extra_state_that_cannot_be_stored_is_named(tmp_path):
+    class Odd(Ramp):
+        def get_extra_state(self):
+            return {"calls": self.calls, "odd": object()}
+
+    run_threads(1, lambda comm: assert_exact(lambda: Script(mlp().append(Odd())), comm, tmp_path))
+    ((category, text),) = read_warnings(tmp_path / "stopped")
+    assert category == "state"
+    assert "['3._extra_state']['odd'] is a builtins.object" in text
+
+
+def test_names_below_compiled_ddp_of_an_old_checkpoint():
+    old, net = module_state(nn.ModuleDict({"module": mlp()})), mlp()
+    nn.init.zeros_(net[0].weight)
+    load_module_state(net, old)
+    assert torch.equal(net[0].weight, mlp()[0].weight)
+
+
+class Unfreezes(Script):
+    def __init__(self, adds_group):
+        net = mlp()
+        net[0].requires_grad_(False)
+        trained = net[2] if adds_group else net
+        super().__init__(net, torch.optim.AdamW(trained.parameters(), lr=0.05))
+        self.adds_group = adds_group
+
+    def begin_epoch(self, epoch):
+        if epoch == 1:
+            self.model[0].requires_grad_(True)
+            if self.adds_group:
+                self.optimizer.add_param_group({"params": self.model[0].parameters(), "lr": 0.01})
+
+
+@pytest.mark.parametrize("stop_at", [6, 10])
+@pytest.mark.parametrize("adds_group", [False, True])
+def test_layers_that_the_loop_has_unfrozen(adds_group, stop_at, tmp_path):
+    exact(lambda: Unfreezes(adds_group), tmp_path, stop_at=stop_at)
+
+
+def test_a_parameter_of_the_optimizer_that_no_module_holds(tmp_path):
+    class Tempered(Script):
+        def __init__(self):
+            net, self.temperature = mlp(), nn.Parameter(torch.ones(()))
+            super().__init__(net, torch.optim.AdamW([*net.parameters(), self.temperature], lr=0.05))
+
+        def loss(self, inputs):
+            return super().loss(inputs * self.temperature)
+
+    exact(Tempered, tmp_path)
+
+
+def test_float32_state_of_a_bfloat16_model(tmp_path):
+    class Master(torch.optim.Optimizer):
+        @torch.no_grad()
+        def step(self):
+            for p in self.param_groups[0]["params"]:
+                master = self.state[p].setdefault("master", p.float())
+                p.copy_(master.sub_(p.grad, alpha=0.01))
+
+    class Half(Script):
+        def __init__(self):
+            net = mlp().bfloat16()
+            super().__init__(net, Master(net.parameters(), {}))
+
+        def loss(self, inputs):
+            return super().loss(inputs.bfloat16())
+
+    exact(Half, tmp_path)
+
+
+def test_what_is_no_optimizer_is_refused(tmp_path):
+    with pytest.raises(RankError, match="the optimizer is a str. Give track a torch.optim"):
+        run_threads(1, lambda comm: run(Script(optimizer="adam"), comm, tmp_path))
+
+
+def test_the_sparse_momentum_of_an_embedding(tmp_path):
+    class Embeds(Script):
+        def __init__(self):
+            table = nn.Embedding.from_pretrained(mlp()[0].weight.data, freeze=False, sparse=True)
+            super().__init__(table, torch.optim.SGD(table.parameters(), lr=0.1, momentum=0.9))
+
+        def loss(self, inputs):
+            return self.model(inputs.argmax(1)).square().mean()
+
+    exact(Embeds, tmp_path)
+
+
+def test_generators_dataclasses_and_schedulers_inside_schedulers(tmp_path):
+    @dataclass
+    class Progress:
+        recent: deque
+
+    class Warmup(torch.optim.lr_scheduler.LRScheduler):
+        def __init__(self, optimizer, then):
+            self.then, self.shape = then, lambda step: step / 4
+            super().__init__(optimizer)
+
+        def get_lr(self):
+            if self.last_epoch > 3:
+                self.then.step()
+                return self.then.get_last_lr()
+            return [lr * self.shape(self.last_epoch + 1) for lr in self.base_lrs]
+
+    class Own(Script):
+        def __init__(self):
+            super().__init__()
+            self.given = {
+                "schedule": Warmup(
+                    self.optimizer, torch.optim.lr_scheduler.StepLR(self.optimizer, 3)
+                ),
+                "a": torch.Generator().manual_seed(1),
+                "b": np.random.default_rng(1),
+                "c": np.random.RandomState(1),
+                "d": random.Random(1),
+                "progress": Progress(deque(maxlen=3)),
+            }
+
+        def batch(self, inputs, step):
+            schedule, a, b, c, d, progress = self.given.values()
+            progress.recent.append(b.random() + c.rand() + d.random())
+            super().batch(inputs * torch.rand((), generator=a) + sum(progress.recent), step)
+            schedule.step()
+
+    exact(Own, tmp_path)
+
+
+def test_an_object_that_a_resume_could_not_create_is_named_in_the_first_job(tmp_path):
+    class Keeps(Script):
+        def begin_epoch(self, epoch):
+            self.given["held"]["best"] = mlp()
+
+    run_threads(1, lambda comm: run(Keeps(given={"held": {}}), comm, tmp_path))
+    ((_, text),) = read_warnings(tmp_path)
+    assert "held" in text
+    assert "keep its state_dict() in its place" in text
+
+
+def test_the_scaler_inside_accelerates_optimizer(tmp_path):
+    class Accelerated(torch.optim.AdamW):
+        gradient_state = True
+
+    class Scales(Script):
+        def __init__(self):
+            net = mlp()
+            super().__init__(net, Accelerated(net.parameters()))
+            self.optimizer.scaler = torch.amp.GradScaler("cpu", init_scale=2.0, growth_interval=2)
+
+        def batch(self, inputs, step):
+            self.optimizer.zero_grad()
+            self.optimizer.scaler.scale(self.loss(inputs)).backward()
+            self.optimizer.scaler.step(self.optimizer)
+            self.optimizer.scaler.update()
+
+        def result(self):
+            return [self.optimizer.scaler.get_scale()]
+
+    exact(Scales, tmp_path)
+
+
+def test_ranks_with_models_of_their_own(tmp_path):
+    """Rank 1 has other values, as with experts, and a further layer, as in a pipeline."""
+
+    def make(comm):
+        return Script(mlp().append(nn.LayerNorm(4)) if comm.rank else mlp())
+
+    run_threads(2, lambda comm: assert_exact(lambda: make(comm), comm, tmp_path))
+    with pytest.raises(RankError, match="each rank has its own state.*resume with 2 ranks"):
+        run_threads(1, lambda comm: run(make(comm), comm, tmp_path / "stopped"))
+
+
+def test_averaged_weights_that_differ_between_ranks_fit_another_world_size(tmp_path):
+    def script(comm):
+        net, average = mlp().requires_grad_(False), mlp()
+        average[0].bias.data.fill_(comm.rank + 1)
+        idle = Script(net, torch.optim.SGD(net.parameters()), {"ema": average})
+        idle.batch = lambda *_: None
+        return idle
+
+    run_threads(2, lambda comm: run(script(comm), comm, tmp_path, 2))
+
+    def resume(comm):
+        run(resumed := script(comm), comm, tmp_path)
+        return resumed.given["ema"][0].bias[0].item()
+
+    assert run_threads(3, resume) == [1.0] * 3
+
+
+def test_an_object_that_only_one_rank_gives_is_refused(tmp_path):
+    def start(comm):
+        run(Script(given={} if comm.rank else {"ema": mlp()}), comm, tmp_path)
+
+    with pytest.raises(RankError, match=r"rank 0 gives track \['ema', 'loader'\], and rank 1"):
+        run_threads(2, start)
+
+
+def test_only_what_differs_is_stored_per_rank(tmp_path):
+    def make():
+        net = mlp()
+        net[0].requires_grad_(False)
+        return Script(net, torch.optim.SGD(net.parameters(), lr=0.1))
+
+    run_threads(2, lambda comm: run(make(), comm, tmp_path))
+    stored = load_file(newest(tmp_path) / "rank-00001.safetensors")
+    assert {key for key in stored if key.startswith("model.0/")} == {
+        "model.0/own.param.2.weight",
+        "model.0/own.param.2.bias",
+    }
+
+
+def drifting(spec):
+    def drift(net, inputs):
+        net[1].bias.data[0] += getattr(LOCAL, "rank", 0) == 1
+
+    net = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+    net.register_forward_pre_hook(drift)
+    return net
+
+
+def test_a_configured_run_names_the_rank_whose_parameters_differ(tmp_path, capsys):
+    def train(comm):
+        LOCAL.rank = comm.rank
+        configured(comm, drifting, 2, tmp_path / "run")
+
+    run_threads(3, train)
+    said = capsys.readouterr().err
+    assert "the parameters of rank 1 (" in said
+    assert "differ from those of rank 0 (1.bias)" in said
+
+
+def test_an_error_while_loading_shows_its_cause(tmp_path):
+    class Broken(Entries):
+        def load_state_dict(self, state):
+            raise KeyError("no such vocabulary")
+
+    def start(comm):
+        return run(Script(given={"words": Broken({})}), comm, tmp_path, 2)
+
+    run_threads(1, start)
+    with pytest.raises(RankError, match="words could not be restored: KeyError.*vocab") as caught:
+        run_threads(1, start)
+    assert isinstance(caught.value.__cause__, ConfigError)
+    assert "changed" not in str(caught.value)
+
+
+def test_a_resume_holds_no_second_copy(tmp_path, monkeypatch):
+    run_threads(1, lambda comm: run(Script(), comm, tmp_path, 6))
+    read, real = [], tensor_reader.Files._read
+
+    def noting(self, rank, key, entry):
+        tensor = real(self, rank, key, entry)
+        if key.startswith(("model.", "optimizer.")):
+            read.append(torch.multiprocessing.reductions.StorageWeakRef(tensor.untyped_storage()))
+        most.append(sum(not one.expired() for one in read))
+        return tensor
+
+    most, script = [], Script()
+    monkeypatch.setattr(tensor_reader.Files, "_read", noting)
+    run_threads(1, lambda comm: run(script, comm, tmp_path))
+    kept = sum(len(state) for state in script.optimizer.state.values())
+    assert kept <= max(most) <= kept + 1
+
+
+def test_tensors_that_an_object_got_on_its_way_return_to_the_gpu(monkeypatch):
+    def program(comm):
+        state = Kept("held", Entries({"a": torch.ones(2).to(GPU), "b": torch.ones(2)})).state()
+        stored = {name: Placed(one.tensor.cpu()) for name, one in state.tensors.items()}
+        held = {}
+        Kept("held", Entries(held), gpu=GPU).load_state(State(stored, state.counters))
+        return held["a"].is_cuda, held["b"].is_cuda
+
+    with one_gpu(monkeypatch):
+        assert run_threads(1, program) == [(True, False)]
+
+
+def test_a_snapshot_is_in_host_memory_under_another_default_device():
+    parts = {"model": State({"w": Placed(torch.ones(3))})}
+    with torch.device("meta"):
+        snapshot = SnapshotMemory(0, 1).take(1, parts)
+    assert snapshot.replicated["model/w"].tolist() == [1.0] * 3
+
+
+def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
+    """Its own GPU's generator is saved and its own copies are waited for, without set_device."""
+    asked = []
+
+    def program(comm):
+        script = Script(mlp().to(GPU))
+        script.loss = lambda inputs: script.model(inputs.to(GPU)).sum()
+        run(script, comm, tmp_path, epochs=1)
+
+    with one_gpu(monkeypatch):
+        real = torch.cuda.get_rng_state
+        monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+        monkeypatch.setattr(torch.cuda, "get_rng_state", lambda d: asked.append(d) or real())
+        monkeypatch.setattr(torch.cuda, "synchronize", asked.append)
+        run_threads(1, program)
+    assert set(asked) == {GPU}
+
+
+def gpu_checksum(tensor):
+    return checksum._weighted_sums(tensor.contiguous().view(-1).view(torch.uint8)).tolist()
+
+
+@pytest.mark.parametrize("of", [lambda t: checksum.checksums([t]), gpu_checksum])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64])
+def test_a_checksum_notices_order_sign_and_single_entries(of, dtype):
+    values = (torch.randn(64, 130) * 100).to(dtype)
+    changed = [values.clone() for _ in range(2)]
+    changed[0][0, 0] += 64
+    changed[1][-1, -1] += 64
+    others = [-values, values.flip(0), values.roll(1, 1), *changed]
+    assert len({str(of(one)) for one in [values, *others]}) == 6
+    assert of(values) == of(values.t().contiguous().t())
+    assert of(values.view(-1)[1:]) == of(values.view(-1)[1:].clone())

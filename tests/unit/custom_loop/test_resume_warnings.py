@@ -1,0 +1,220 @@
+"""What a script forgot, changed or left half accumulated is named, and nothing else is."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler, swa_utils
+
+from hpctrain.custom_loop.resume import grad_accumulation
+from hpctrain.errors import UsageError
+from hpctrain.runs.resume_warnings import ResumeWarnings, read_warnings
+from hpctrain.runs.status_text import status
+from hpctrain.trainer import stop_request
+from hpctrain.transport.threads import run_threads
+from tests.resuming import Script, assert_exact, mlp, run
+
+
+def once(script, folder, *args, **more):
+    return run_threads(1, lambda comm: run(script, comm, folder, *args, **more))[0]
+
+
+class Uses(Script):
+    """Has a further object, which `act(object, script)` uses after each batch."""
+
+    def __init__(self, make, act, given=False, **more):
+        super().__init__(given=more)
+        self.extra, self.act = make(self), act
+        if given:
+            self.given["extra"] = self.extra
+
+    def batch(self, inputs, step):
+        super().batch(inputs, step)
+        self.act(self.extra, self)
+
+
+def scaled_step(scaler, script):
+    scaler.scale(script.loss(torch.ones(1, 4))).backward()
+    scaler.step(script.optimizer)
+    scaler.update()
+
+
+def sequence(script):
+    first, second = (lr_scheduler.StepLR(script.optimizer, 2) for _ in range(2))
+    return lr_scheduler.SequentialLR(script.optimizer, [first, second], [3])
+
+
+def step(one, script):
+    one.step()
+
+
+OMISSIONS = {
+    "LambdaLR": ("scheduler", lambda s: lr_scheduler.LambdaLR(s.optimizer, lambda n: 0.9**n), step),
+    "SequentialLR": ("scheduler", sequence, step),
+    "ReduceLROnPlateau": (
+        "scheduler",
+        lambda s: lr_scheduler.ReduceLROnPlateau(s.optimizer),
+        lambda one, s: one.step(1.0),
+    ),
+    "a learning rate scheduler": (  # one that steps only at the end of a long epoch
+        "scheduler",
+        lambda s: lr_scheduler.StepLR(s.optimizer, 1),
+        lambda one, s: None,
+    ),
+    "GradScaler": ("scaler", lambda s: torch.amp.GradScaler("cpu"), scaled_step),
+    "AveragedModel": (
+        "average",
+        lambda s: swa_utils.AveragedModel(s.model),
+        lambda one, s: one.update_parameters(s.model),
+    ),
+    "Adagrad": ("optimizer", lambda s: torch.optim.Adagrad(s.model.parameters()), step),
+}
+
+
+@pytest.mark.parametrize("name", OMISSIONS)
+def test_an_omission_is_named_once_and_only_then(name, tmp_path, capsys):
+    category, make, act = OMISSIONS[name]
+    once(Uses(make, act), tmp_path / "forgot", 3)
+    ((found, text),) = read_warnings(tmp_path / "forgot")
+    assert (found, name in text, "track(..., " in text) == (category, True, True)
+    once(Uses(make, act), tmp_path / "forgot")
+    assert capsys.readouterr().err.count("warning:") == 1
+    assert "is not saved" in " ".join(status(tmp_path / "forgot").split())
+
+    once(Uses(make, act, ignore_warnings=[category]), tmp_path / "forgot", epochs=4)
+    run_threads(1, lambda comm: assert_exact(lambda: Uses(make, act, True), comm, tmp_path))
+    assert "warning" not in capsys.readouterr().err + status(tmp_path / "forgot")
+
+
+def test_an_optimizer_of_a_model_that_was_not_given(tmp_path):
+    once(Uses(lambda s: torch.optim.SGD(nn.Linear(1, 1).parameters()), step), tmp_path)
+    ((_, text),) = read_warnings(tmp_path)
+    assert "SGD, and the parameters that it trains are not saved" in text
+
+
+class Wrapper:
+    def __init__(self, inner):
+        self.inner = inner
+        self.state_dict, self.load_state_dict = inner.state_dict, inner.load_state_dict
+
+
+HARMLESS = {
+    "initial_lr by hand": (lambda s: s.optimizer.param_groups[0].update(initial_lr=1), None),
+    "scaler that is off": (lambda s: torch.amp.GradScaler("cpu", enabled=False), scaled_step),
+    "optimizer for one step": (
+        lambda s: None,
+        lambda _, s: torch.optim.Adagrad([nn.Parameter(torch.ones(1))]).step(),
+    ),
+    "scheduler inside a wrapper": (
+        lambda s: s.given.setdefault("w", Wrapper(lr_scheduler.StepLR(s.optimizer, 1))).inner,
+        step,
+    ),
+    "optimizer inside a wrapper": (
+        lambda s: s.given.setdefault("w", Wrapper(torch.optim.Adagrad(s.model.parameters()))).inner,
+        step,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_no_warning_without_a_loss(name, tmp_path):
+    make, act = HARMLESS[name]
+    once(Uses(make, act or (lambda *_: None)), tmp_path)
+    assert not read_warnings(tmp_path)
+
+
+def test_the_advice_can_be_followed_in_the_next_job(tmp_path):
+    _, make, act = OMISSIONS["AveragedModel"]
+    once(Uses(make, act), tmp_path, 3)
+    once(Uses(make, act, True), tmp_path, 6)
+    assert "extra was not given to track" in read_warnings(tmp_path)[-1][1]
+    once(last := Uses(make, act, True), tmp_path)
+    assert last.extra.n_averaged == 12 - 3
+
+
+def test_an_unknown_category():
+    with pytest.raises(UsageError, match="'schedule' is unknown.*scheduler, scaler"):
+        ResumeWarnings(["schedule"], 0)
+
+
+def test_other_settings_in_a_later_job_are_named_with_both_values(tmp_path):
+    def script(lr, length):
+        net = mlp()
+        optimizer = torch.optim.SGD(net.parameters(), lr=lr)
+        return Script(net, optimizer, {"cosine": lr_scheduler.CosineAnnealingLR(optimizer, length)})
+
+    once(script(0.1, 12), tmp_path, 3)
+    once(later := script(0.2, 24), tmp_path)
+    cosine, optimizer = (text for _, text in read_warnings(tmp_path))
+    assert "T_max was 12 and is now 24" in cosine
+    assert "initial_lr was 0.1 and is now 0.2. The checkpoint's settings replace" in optimizer
+    assert (later.given["cosine"].T_max, later.optimizer.param_groups[0]["lr"]) == (12, 0.1)
+
+
+class Accumulates(Script):
+    every = 120
+
+    def batch(self, inputs, step):
+        self.loss(inputs).backward()
+        if step % self.every == 0:
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+
+
+def test_a_stop_waits_for_the_end_of_a_long_accumulation(tmp_path):
+    more = {"stop_at": 3, "batches": 120, "epochs": 2}
+    assert run_threads(1, lambda comm: assert_exact(Accumulates, comm, tmp_path, **more)) == [120]
+    assert not read_warnings(tmp_path / "stopped")
+
+
+def near_the_deadline(request):
+    request._walltime_end_s = request._clock()
+
+
+@pytest.mark.parametrize(
+    "ask", [near_the_deadline, lambda r: setattr(r, "_signalled", stop_request.TERM)]
+)
+def test_a_stop_that_cannot_wait_saves_and_says_what_is_lost(ask, tmp_path, monkeypatch):
+    monkeypatch.setitem(grad_accumulation.PATIENCE_S, stop_request.TERM, 0.0)
+    assert once(Accumulates(), tmp_path, 3, batches=120, request=ask) <= 5
+    ((category, text),) = read_warnings(tmp_path)
+    assert (category, "could not wait for the next update" in text) == ("gradients", True)
+
+
+def test_a_loop_that_updates_by_hand_stops_after_an_update(tmp_path):
+    class ByHand(Script):
+        def batch(self, inputs, step):
+            if step % 3 == 1:
+                self.model.zero_grad()
+            self.loss(inputs).backward()
+            for parameter in self.model.parameters() if step % 3 == 0 else ():
+                parameter.data -= 0.1 * parameter.grad
+
+    assert run_threads(1, lambda comm: assert_exact(ByHand, comm, tmp_path, stop_at=4)) == [6]
+
+
+class StepsFirst(Script):
+    """Computes a gradient after the update: for the next one, or by the way, as a GAN does."""
+
+    discards = False
+
+    def batch(self, inputs, step):
+        if self.discards:
+            self.optimizer.zero_grad()
+            self.loss(inputs).backward()
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.loss(inputs).backward()
+
+
+def test_gradients_that_the_loop_discards_do_not_hold_up_a_stop(tmp_path):
+    gan = type("Gan", (StepsFirst,), {"discards": True})
+    assert run_threads(1, lambda comm: assert_exact(gan, comm, tmp_path, stop_at=5))[0] <= 8
+    assert not read_warnings(tmp_path / "stopped")
+
+
+def test_a_loop_that_always_holds_gradients_is_saved_and_told(tmp_path):
+    assert once(StepsFirst(), tmp_path, 2, batches=20) <= 13
+    ((_, text),) = read_warnings(tmp_path)
+    assert "call optimizer.step() after the last backward pass" in text

@@ -1,0 +1,79 @@
+"""`hpctrain.track` tells how a script is started whose ranks would train alone."""
+
+from __future__ import annotations
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+import hpctrain
+from hpctrain.custom_loop import track
+from hpctrain.custom_loop.tracked_model import UnusedGradients
+from hpctrain.errors import UsageError
+from hpctrain.sync.average import Average
+
+
+@pytest.mark.parametrize(
+    "begins",
+    [
+        hpctrain.track,
+        hpctrain.attach,
+        lambda model, optimizer: hpctrain.reconcile(model, optimizer, Average(every=2)),
+        lambda model, optimizer: hpctrain.share(DataLoader([1, 2])),
+        lambda model, optimizer: hpctrain.rank(),
+        lambda model, optimizer: hpctrain.device(),
+    ],
+)
+def test_torchrun_is_not_mpi(begins, monkeypatch):
+    model = nn.Linear(2, 1)
+    monkeypatch.setattr(sys, "argv", ["train.py", "--name", "a b"])
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "17")
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    with pytest.raises(UsageError, match=r"mpirun -n 4 hpctrain run --ddp train.py --name 'a b'"):
+        begins(model, torch.optim.SGD(model.parameters(), lr=0.1))
+
+
+def test_ranks_without_a_process_group(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    with pytest.raises(UsageError, match=r"init_process_group.*attach"):
+        track._require_together(SimpleNamespace(size=2))
+    track._require_together(SimpleNamespace(size=1))
+
+
+@pytest.mark.parametrize("to_none", [False, True])
+def test_gradients_that_wait_for_an_update(to_none):
+    model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    unused = UnusedGradients(optimizer)
+    found = []
+    for accumulates in (True, True, False, True):
+        model(torch.ones(4, 2)).sum().backward()
+        if not accumulates:
+            optimizer.step()
+            found.append(unused.exist)
+            optimizer.zero_grad(set_to_none=to_none)
+        found.append(unused.exist)
+    assert found == [True, True, False, False, True]
+
+
+def test_gradients_that_another_optimizer_uses():
+    """As where a GAN is one module: those of its other half never wait."""
+    one, other = nn.Linear(2, 3), nn.Linear(3, 1)
+    unused = UnusedGradients(optimizer := torch.optim.SGD(one.parameters(), lr=0.1))
+    other(one(torch.ones(4, 2))).sum().backward()
+    optimizer.step()
+    other(torch.ones(4, 3)).sum().backward()
+    assert not unused.exist
+
+
+def test_an_optimizer_of_parameters_that_the_model_no_longer_has():
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    model.load_state_dict(nn.Linear(2, 1).state_dict(), assign=True)
+    with pytest.raises(UsageError, match="none of the model's parameters.*assign=True"):
+        track._require_trained(model, optimizer)
+    track._require_trained(model, torch.optim.SGD(model.parameters()))

@@ -1,0 +1,270 @@
+"""Arrays in files: NumPy's and HDF5's, read row by row."""
+
+from __future__ import annotations
+
+import fcntl
+
+import data_files
+import h5py
+import numpy as np
+import pytest
+import torch
+from recorded import losses
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.data import ArrayFiles
+from hpctrain.errors import ConfigError, DataError
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.startup_banner import task_in_words
+from hpctrain.transport.threads import RankError, run_threads
+
+N = 30
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    root = tmp_path_factory.mktemp("arrays")
+    draw = np.random.default_rng(0)
+    inputs = draw.normal(size=(N, 4))
+    forces = inputs @ draw.normal(size=(4, 3))
+    classes = np.arange(N, dtype=np.uint8) % 3
+    np.save(root / "x.npy", inputs)
+    np.save(root / "classes.npy", classes)
+    np.save(root / "short.npy", inputs[:5])
+    np.savez(root / "both.npz", x=inputs, f=forces)
+    np.savez(root / "odd.npz", objects=np.array([None] * N), texts=np.full(N, "a"))
+    np.savetxt(root / "table.csv", inputs, delimiter=",")
+    np.save(root / "one.npy", np.float32(1))
+    np.save(root / "long.npy", inputs.astype(np.longdouble))
+    (root / "cut.npz").write_bytes((root / "both.npz").read_bytes()[:500])
+    with h5py.File(root / "flow.h5", "w") as file:
+        file["fields/u"], file["force"] = inputs, forces
+    return root
+
+
+def load(folder, **keys):
+    return data_files.load(ArrayFiles(root=str(folder), **keys))
+
+
+def test_all_formats_hold_the_same(folder):
+    rows = np.array([3, 0, 3])
+    for inputs, targets in (("both.npz:x", "both.npz:f"), ("flow.h5:fields/u", "flow.h5:force")):
+        data = load(folder, inputs=inputs, targets=targets)
+        assert (data.spec.task, data.spec.input_shape, data.spec.n_outputs) == (
+            "regression",
+            (4,),
+            3,
+        )
+        found = data.train.batch(rows, 0)
+        assert found[0].dtype == torch.float64
+        expected = np.load(folder / "x.npy")[data.train.rows[rows]]
+        assert torch.equal(found[0], torch.from_numpy(expected))
+    data = load(folder, inputs="x.npy", targets="classes.npy")
+    assert (data.spec.task, data.spec.n_outputs) == ("classification", 3)
+    assert sorted(data.train.labels()) == [0] * 8 + [1] * 8 + [2] * 8
+
+
+def test_regression_on_hdf5_ends_alike_on_any_number_of_ranks(folder, tmp_path):
+    def train(ranks, workers):
+        tree = {
+            "data": {
+                "kind": "arrays", "inputs": str(folder / "flow.h5:fields/u"),
+                "targets": str(folder / "flow.h5:force"), "workers": workers,
+            },
+            "model": {"kind": "mlp", "widths": [8]}, "lr": {"base": 0.05},
+            "batch": {"batch_global": 6}, "train": {"epochs": 3, "dtype": "float64"},
+            "record": {"every_steps": 1, "progress": "none"},
+        }  # fmt: skip
+        loaded = from_mapping(tree)
+        out = tmp_path / f"{ranks}-{workers}"
+        run_threads(ranks, lambda comm: run_on(World(comm), loaded, Options(out=out)))
+        return losses(out)
+
+    alone = train(1, 0)
+    assert train(1, 1) == alone
+    for ranks in (2, 3):
+        assert train(ranks, 0) == pytest.approx(alone, rel=1e-12)
+
+
+@pytest.mark.parametrize("held_as", ["u2", "u4", ">i8", ">u2", "?"])
+@pytest.mark.parametrize("shape", [(N,), (N, 1)])
+def test_labels_of_any_integers_are_classes(held_as, shape, folder, tmp_path):
+    """Keras saves them as (N, 1)."""
+    classes = 2 if held_as == "?" else 3
+    labels = np.arange(N) % classes
+    np.save(tmp_path / "labels.npy", labels.reshape(shape).astype(held_as))
+    data = load(folder, inputs="x.npy", targets=str(tmp_path / "labels.npy"))
+    assert (data.spec.task, data.spec.n_outputs, data.spec.many_labels) == (
+        "classification", classes, False,
+    )  # fmt: skip
+    expected = labels[data.train.rows].tolist()
+    found = data.train.batch(np.arange(24), 0)[1]
+    assert (found.dtype, found.tolist()) == (torch.int64, expected)
+    assert data.train.labels().tolist() == expected
+
+
+def _labels(form):
+    labels = np.arange(N) % 3
+    return np.eye(3)[labels] if form == "one-hot" else labels.astype("f4").reshape(N, *form)
+
+
+@pytest.mark.parametrize("form", [(), (1,), "one-hot"])
+def test_classes_as_floating_point_numbers_are_asked_about_and_taken(form, folder, tmp_path):
+    np.save(tmp_path / "y.npy", _labels(form))
+    keys = {"inputs": "x.npy", "targets": str(tmp_path / "y.npy")}
+    data = load(folder, **keys)
+    assert data.spec.task == "regression"
+    asked = 'classes? then data.task = "classification"'
+    values = 3 if form == "one-hot" else 1
+    assert task_in_words(data) == f"regression, {values} value(s) for each sample; {asked}"
+    data = load(folder, task="classification", **keys)
+    assert task_in_words(data) == "3 classes"
+    assert (data.spec.task, data.spec.n_outputs, data.spec.many_labels) == (
+        "classification", 3, False,
+    )  # fmt: skip
+    expected = (data.train.rows % 3).tolist()
+    found = data.train.batch(np.arange(24), 0)[1]
+    assert (found.dtype, found.tolist()) == (torch.int64, expected)
+    assert data.train.labels().tolist() == expected
+
+
+@pytest.mark.parametrize(
+    ("targets", "question"),
+    [
+        (np.linspace(0, 1, N), ""),
+        (np.arange(N) - 3.0, ""),
+        (np.arange(N) * 100.0, ""),
+        (np.arange(N) % 2 * np.nan, ""),
+        (np.full(N, 2.0), "every target is 2"),
+        (np.arange(N) % 3 + 1, "the smallest label is 1"),
+    ],
+)
+def test_targets_are_asked_about_where_a_slip_is_likely(targets, question, folder, tmp_path):
+    np.save(tmp_path / "y.npy", targets)
+    assert load(folder, inputs="x.npy", targets=str(tmp_path / "y.npy")).question == question
+
+
+def test_the_start_says_what_no_person_wants(folder, tmp_path):
+    """Sorted by class, of which a short run takes the first ones."""
+    np.save(tmp_path / "x.npy", np.zeros((300, 4)))
+    np.save(tmp_path / "y.npy", np.arange(300) // 100)
+    np.save(tmp_path / "two.npy", np.arange(300) // 150)
+    keys = {"inputs": "x.npy", "targets": "y.npy"}
+
+    def told(**more):
+        return task_in_words(load(tmp_path, **keys, **more))
+
+    assert told() == "3 classes"
+    assert told(limit_train=50) == "3 classes; all training samples are of one class"
+    assert told(limit_train=150, limit_test=9) == "3 classes; all held-out samples are of one class"
+    itself = told(test_inputs="x.npy", test_targets="y.npy")
+    assert itself == "3 classes; held out are the training samples themselves"
+    fewer = told(test_inputs="x.npy", test_targets="two.npy")
+    assert fewer == "3 classes; 1 of them without a held-out sample"
+
+
+def test_missing_values_are_named_before_the_first_update(folder, tmp_path):
+    inputs = np.load(folder / "x.npy")
+    inputs[::7, 1] = np.nan
+    np.save(tmp_path / "x.npy", inputs)
+    tree = {
+        "data": {
+            "kind": "arrays", "inputs": str(tmp_path / "x.npy"),
+            "targets": str(folder / "classes.npy"),
+        },
+        "model": {"kind": "mlp"}, "lr": {"base": 0.05}, "batch": {"batch_global": 24},
+        "train": {"steps": 3}, "record": {"progress": "none"},
+    }  # fmt: skip
+    options = Options(out=tmp_path / "run")
+    with pytest.raises(RankError, match=r"samples of step 0 hold inf or NaN, on rank\(s\) \["):
+        run_threads(2, lambda comm: run_on(World(comm), from_mapping(tree), options))
+
+
+def test_a_value_that_is_no_class_is_named(folder, tmp_path):
+    np.save(tmp_path / "y.npy", np.arange(N) / 2)
+    keys = {"inputs": "x.npy", "targets": str(tmp_path / "y.npy"), "task": "classification"}
+    with pytest.raises(DataError, match="targets that are no classes"):
+        load(folder, **keys).train.batch(np.arange(24), 0)
+
+
+def test_hdf5_is_read_where_the_file_system_gives_no_lock(folder):
+    with open(folder / "flow.h5", "rb") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        assert len(load(folder, inputs="flow.h5:fields/u", targets="flow.h5:force").train) == 24
+
+
+def test_rows_that_a_damaged_file_does_not_give_are_named(folder, tmp_path):
+    with h5py.File(tmp_path / "x.h5", "w") as file:
+        made = file.create_dataset("x", data=np.ones((N, 4)), chunks=(5, 4), fletcher32=True)
+        file["y"] = np.ones(N)
+        place = made.id.get_chunk_info(2).byte_offset
+    content = bytearray((tmp_path / "x.h5").read_bytes())
+    content[place : place + 8] = bytes(8)
+    (tmp_path / "x.h5").write_bytes(content)
+    data = load(tmp_path, inputs="x.h5:x", targets="x.h5:y")
+    with pytest.raises(
+        DataError, match=r"one of the rows \d+ to \d+ cannot be read: .*in its place"
+    ):
+        data.train.batch(np.arange(24), 0)
+
+
+def test_rows_of_integers_are_tokens_where_the_inputs_are_too(tmp_path):
+    np.save(tmp_path / "tokens.npy", np.arange(N).reshape(N, 1))
+    keys = {"inputs": "tokens.npy", "targets": "tokens.npy"}
+    assert load(tmp_path, n_outputs=N, **keys).spec.task == "language"
+    with pytest.raises(ConfigError, match=r"set data\.n_outputs .* labels of shape \(N,\)"):
+        load(tmp_path, **keys)
+
+
+@pytest.mark.parametrize("held_as", [">f4", ">c8", "c16"])
+def test_inputs_keep_their_values(held_as, folder, tmp_path):
+    values = (np.arange(4 * N).reshape(N, 4) * (1 + 2j if "c" in held_as else 1)).astype(held_as)
+    np.save(tmp_path / "values.npy", values)
+    data = load(folder, inputs=str(tmp_path / "values.npy"), targets="classes.npy")
+    found = data.train.batch(np.arange(3), 0)[0].numpy()
+    assert np.array_equal(found, values[data.train.rows[:3]])
+    assert data.spec.input_dtype == ("complex64" if "c" in held_as else "float32")
+
+
+@pytest.mark.parametrize(
+    ("inputs", "targets", "message"),
+    [
+        (
+            "flow.h5",
+            "flow.h5:force",
+            r'no array ""; write data.inputs = "flow.h5:NAME" with one of',
+        ),
+        ("flow.h5:fields", "flow.h5:force", 'no array "fields"'),
+        ("none.npy", "x.npy", "the array of data.inputs not found"),
+        ("x.npy", "short.npy", "x.npy has 30 rows and short.npy 5"),
+        ("classes.npy", "both.npz:g", 'no array "g"'),
+        pytest.param(
+            "cut.npz:x",
+            "x.npy",
+            "cut.npz: cannot be read as arrays: File is not a zip file",
+            marks=pytest.mark.filterwarnings("ignore:.*unclosed|Exception ignored"),  # by NumPy
+        ),
+        ("odd.npz:objects", "x.npy", "odd.npz:objects is an array of Python objects"),
+        ("table.csv", "x.npy", r'table.csv: is no array .* read by data.kind = "table"'),
+        ("one.npy", "x.npy", "one.npy is a single number"),
+        ("x.npy", "long.npy", r'long.npy is an array of float\d+, .* array.astype\("float64"\)'),
+        ("x.npy", "odd.npz:texts", "odd.npz:texts is an array of <U1; it must hold numbers"),
+    ],
+)
+def test_what_is_wrong_is_named(inputs, targets, message, folder):
+    with pytest.raises(DataError, match=message) as refusal:
+        load(folder, inputs=inputs, targets=targets)
+    assert "pickle" not in str(refusal.value)
+    with pytest.raises(DataError, match="give both or neither"):
+        load(folder, inputs="x.npy", targets="x.npy", test_inputs="x.npy")
+
+
+def test_a_file_that_becomes_shorter_under_a_run_is_an_error(tmp_path):
+    np.save(tmp_path / "x.npy", np.zeros((999, 9)))
+    np.save(tmp_path / "y.npy", np.arange(999) % 2)
+    data = load(tmp_path, inputs="x.npy", targets="y.npy")
+    data.train.batch(np.arange(9), 0)
+    np.save(tmp_path / "x.npy", np.zeros((5, 9)))
+    with pytest.raises(DataError, match="x.npy: became shorter while the run read it"):
+        data.train.batch(np.arange(9), 0)

@@ -1,0 +1,273 @@
+"""Image files in folders: what a batch holds, whoever reads it."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import data_files
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from recorded import losses
+from safetensors.torch import load_file
+
+from hpctrain.analysis.evaluation import evaluate_run
+from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load as read_file
+from hpctrain.data import ImageFolder
+from hpctrain.data.sources import image_folder
+from hpctrain.errors import DataError
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.startup_banner import task_in_words
+from hpctrain.transport.threads import RankError, run_threads
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """Red cats and blue dogs, of several sizes and formats."""
+    root = tmp_path_factory.mktemp("images")
+    for name, colour in (("cat", (250, 10, 10)), ("dog", (10, 10, 250))):
+        (root / "train" / name).mkdir(parents=True)
+        for number in range(12):
+            ending = (".png", ".JPG", ".gif")[number % 3]
+            image = Image.new("RGB", (30 + number, 40), colour)
+            image.save(root / "train" / name / f"{number}{ending}")
+    (root / "train" / "cat" / "notes.txt").write_text("no image")
+    return root
+
+
+def load(folder, **keys):
+    return data_files.load(ImageFolder(train="train", root=str(folder), side=8, **keys), 3)
+
+
+@pytest.mark.parametrize("augment", ["none", "crop-flip"])
+def test_workers_read_what_the_rank_would(augment, folder):
+    alone, shared = (load(folder, augment=augment, workers=n) for n in (0, 2))
+    try:
+        assert (len(alone.train), len(alone.test), alone.spec.n_outputs) == (22, 2, 2)
+        rows = np.arange(22)
+        for epoch in (0, 1):
+            images, labels = alone.train.batch(rows, epoch)
+            again, same = shared.train.batch(rows, epoch)
+            assert torch.equal(images, again)
+            assert torch.equal(labels, same)
+        red = images[:, 0].mean((1, 2)) > images[:, 2].mean((1, 2))
+        assert torch.equal(red, labels == 0)
+        assert images.shape == (22, 3, 8, 8)
+    finally:
+        shared.close()
+
+
+def test_workers_are_not_told_all_names(folder, monkeypatch):
+    """Of a million files each of them would hold 170 MB."""
+    told = []
+    monkeypatch.setattr(image_folder, "Workers", lambda *arguments: told.append(arguments))
+    load(folder, workers=2)
+    assert told
+    assert "cat" not in str(told)
+
+
+def test_a_run_trains_and_resumes_to_the_bit(folder, tmp_path):
+    """Also with a damaged image, and where a notebook leaves a folder between two jobs."""
+    images = shutil.copytree(folder / "train", tmp_path / "train")
+    (images / "cat" / "3.png").write_bytes((images / "cat" / "3.png").read_bytes()[:60])
+
+    def train(run, steps, resume="never"):
+        tree = {
+            "data": {
+                "kind": "images", "train": str(images), "test": str(images),
+                "side": 12, "augment": "crop-flip", "workers": 1,
+            },
+            "model": {"kind": "cnn"}, "lr": {"base": 0.05}, "batch": {"batch_global": 8},
+            "train": {"steps": steps}, "record": {"every_steps": 1, "progress": "none"},
+        }  # fmt: skip
+        loaded = from_mapping(tree)
+        options = Options(out=tmp_path / run, resume=resume)
+        (outcome,) = run_threads(1, lambda comm: run_on(World(comm), loaded, options))
+        return losses(tmp_path / run), outcome.results["accuracy"]
+
+    whole, accuracy = train("whole", 12)
+    assert accuracy == 1.0
+    train("parts", 5)
+    (images / ".ipynb_checkpoints").mkdir()
+    assert train("parts", 12, "auto")[0] == whole
+
+
+def test_what_is_wrong_is_named(folder, tmp_path):
+    with pytest.raises(DataError, match=r"has no folders; it must hold one for each class"):
+        load(_with(tmp_path / "a", []))
+    with pytest.raises(DataError, match=r"no images in its folders"):
+        load(_with(tmp_path / "b", ["train/cat/x.txt"]))
+    few = _with(tmp_path / "c", ["train/cat/x.png", "train/dog/y.png"])
+    with pytest.raises(DataError, match=r"none of the 2 samples; .* name a folder with data\.test"):
+        load(few)
+    data = load(few, test="train", workers=0)
+    with pytest.raises(DataError, match=r"(x|y)\.png: cannot be read as an image"):
+        data.train.batch(np.arange(1), 0)
+
+
+@pytest.mark.parametrize("beside", ["", ".ipynb_checkpoints", "@eaDir", "a-new-one"])
+def test_folders_without_images_of_a_person_are_no_classes(beside, folder, tmp_path):
+    """They get no number, whenever they come: a run of several jobs goes on."""
+    shutil.copytree(folder / "train", tmp_path / "train")
+    if beside:
+        (tmp_path / "train" / beside).mkdir()
+    if beside == "@eaDir":
+        image = next((tmp_path / "train" / "cat").glob("*.png"))
+        for place in (tmp_path / "train" / beside, tmp_path / "train" / "cat" / beside):
+            place.mkdir(exist_ok=True)
+            shutil.copy(image, place / "thumbnail.png")
+        (tmp_path / "train" / "cat" / "._0.png").write_text("of a Mac")
+    data = load(tmp_path, test="train", workers=0)
+    assert data.classes == ["cat", "dog"]
+    told = "held out are the training samples themselves"
+    assert task_in_words(data) == f"2 classes: cat, dog; {told}"
+    assert np.bincount(data.train.labels()).tolist() == [12, 12]
+
+
+def test_links_back_to_a_folder_add_nothing(folder, tmp_path):
+    shutil.copytree(folder / "train", tmp_path / "train")
+    (tmp_path / "train" / "cat" / "all").symlink_to(tmp_path / "train" / "cat")
+    (tmp_path / "train" / "dog" / "up").symlink_to("..")
+    (tmp_path / "train" / "here").symlink_to(".")
+    (tmp_path / "elsewhere").symlink_to("train")
+    for name in ("train", "elsewhere"):
+        data = load(tmp_path, test=name, workers=0)
+        assert (data.classes, len(data.train), len(data.test)) == (["cat", "dog"], 24, 24)
+
+
+@pytest.mark.parametrize(
+    ("folders", "message"),
+    [
+        (["train/cat", "val/cat"], r'name its folder "train" and data\.test name its folder "val"'),
+        (["Training/cat", "test/cat", "notes"], 'data.train name its folder "Training"'),
+        (["train/cat"], r"parts of a data set \(train\), .* name its folder"),
+        (["cat"], 'images of one class only, "cat"'),
+    ],
+)
+def test_classes_that_nobody_wants_to_tell_apart_are_refused_before_the_first_step(
+    folders, message, tmp_path
+):
+    for name in folders:
+        (tmp_path / "set" / name).mkdir(parents=True)
+        for number in range(10):
+            Image.new("RGB", (8, 8)).save(tmp_path / "set" / name / f"{number}.png")
+    tree = {
+        "data": {"kind": "images", "train": str(tmp_path / "set"), "side": 8, "workers": 0},
+        "model": {"kind": "logistic"}, "lr": {"base": 0.1}, "train": {"steps": 1},
+    }  # fmt: skip
+    run = Options(out=tmp_path / "run")
+    with pytest.raises(RankError) as refusal:
+        run_threads(1, lambda comm: run_on(World(comm), from_mapping(tree), run))
+    assert isinstance(refusal.value.__cause__, DataError)
+    assert re.search(message, str(refusal.value.__cause__))
+    assert not (tmp_path / "run").exists()
+
+
+def test_a_run_of_the_first_release_keeps_its_classes(folder, tmp_path):
+    """It took hidden and empty folders for classes: its model has outputs for them."""
+    shutil.copytree(folder / "train", tmp_path / "train")
+    (tmp_path / "train" / ".hidden").mkdir()
+
+    def train(steps, **keys):
+        tree = {
+            "data": {"kind": "images", "train": str(tmp_path / "train"), "side": 8, "workers": 0}
+            | keys,
+            "model": {"kind": "logistic"}, "lr": {"base": 0.05}, "batch": {"batch_global": 4},
+            "train": {"steps": steps}, "record": {"progress": "none"},
+        }  # fmt: skip
+        options = Options(out=tmp_path / "run", resume="auto")
+        run_threads(1, lambda comm: run_on(World(comm), from_mapping(tree), options))
+        return {len(tensor) for tensor in load_file(tmp_path / "run/model.safetensors").values()}
+
+    config = tmp_path / "run" / "config.toml"
+    assert train(2, every_folder=True) == {3}
+    config.write_text(config.read_text().replace("every_folder = true\n", ""))
+    assert train(4) == {3}
+    assert "every_folder = true" in config.read_text()
+    assert train(6) == {3}
+    loaded = read_file(config, ["data.every_folder=false"])
+    (found,) = run_threads(1, lambda comm: evaluate_run(loaded, World(comm), tmp_path / "run"))
+    assert found.step == 6
+
+
+def test_damaged_images_end_no_run(folder, tmp_path, caplog):
+    """The next one of the class stands in, whoever reads and whatever was read before."""
+    shutil.copytree(folder / "train", tmp_path / "train")
+    whole = load(tmp_path, test="train", workers=0)
+    rows = np.arange(24)
+    images, labels = whole.train.stored(rows, 0)
+    names = [whole.train.files[row] for row in whole.train.rows]
+    for row in (3, 4, 23):
+        Path(names[row]).write_bytes(Path(names[row]).read_bytes()[:60])
+    expected = images.clone()
+    expected[[3, 4, 23]] = images[[5, 5, 12]]
+    for order in (rows, rows[::-1].copy()):
+        for workers in (0, 1):
+            data = load(tmp_path, test="train", workers=workers)
+            for part in (order[:4], order):
+                found, same = data.train.stored(part, 0)
+                assert torch.equal(found, expected[part])
+                assert torch.equal(same, labels[part])
+            assert data.unreadable == {names[row] for row in (3, 4, 23)}
+            data.close()
+    assert f"{names[3]}: cannot be read as an image" in caplog.text
+
+
+def test_a_short_run_has_images_of_all_classes(folder):
+    data = load(folder, test="train", workers=0, limit_train=5, limit_test=2)
+    assert np.bincount(data.train.labels()).tolist() == [3, 2]
+    assert data.test.labels().tolist() == [0, 1]
+
+
+def test_every_rank_of_a_node_hears_what_is_wrong(tmp_path):
+    source = ImageFolder(train="train", root=str(_with(tmp_path / "a", [])))
+
+    def refused(comm):
+        with pytest.raises(DataError, match="has no folders"):
+            source.load(comm.node(), 0)
+        return True
+
+    assert run_threads(2, refused) == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("ending", "held_as"), [("png", np.uint16), ("tif", np.uint16), ("ppm", np.int32)]
+)
+def test_sixteen_bits_of_grey_keep_their_shades(ending, held_as, tmp_path):
+    shades = np.repeat(np.linspace(0, 65535, 40), 40).reshape(40, 40).astype(held_as)
+    data = _one_of_each(tmp_path, ending, shades)
+    pixels = data.train.stored(np.arange(1), 0)[0][0].double()
+    assert pixels.mean().item() == pytest.approx(127.5, abs=1)
+    assert (pixels[:, 1:] > pixels[:, :-1]).all()
+
+
+def test_grey_without_a_known_white_is_refused(tmp_path):
+    data = _one_of_each(tmp_path, "tif", np.full((40, 40), 0.5, np.float32))
+    with pytest.raises(DataError, match=r"\.tif: its pixels are 32-bit .* convert the images"):
+        data.train.batch(np.arange(1), 0)
+
+
+def test_an_image_that_pillow_takes_for_a_bomb_is_named(folder, monkeypatch):
+    monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 100)
+    with pytest.raises(DataError, match=r"cat/0\.png: cannot be read as an image: Image size"):
+        load(folder, test="train", workers=0).train.batch(np.arange(1), 0)
+
+
+def _one_of_each(root, ending, pixels):
+    for name in ("cat", "dog"):
+        (root / "train" / name).mkdir(parents=True)
+        Image.fromarray(pixels).save(root / "train" / name / f"1.{ending}")
+    return load(root, test="train", workers=0)
+
+
+def _with(root, files):
+    (root / "train").mkdir(parents=True)
+    for name in files:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text("no image")
+    return root

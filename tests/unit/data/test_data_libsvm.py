@@ -1,0 +1,233 @@
+from __future__ import annotations
+
+import bz2
+import os
+import time
+
+import numpy as np
+import pytest
+from data_files import load, load_on
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.data import Libsvm
+from hpctrain.data.sampler import SampleOrder
+from hpctrain.data.sources import libsvm
+from hpctrain.data.spec import Spec
+from hpctrain.errors import DataError
+from hpctrain.loop import run_training
+from hpctrain.runs.metrics.jsonl import read
+from hpctrain.trainer import entrypoint
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import run_threads
+
+LINES = "+1 1:0.5 3:-2e1 # a comment\n\n-1 2:1\n+1\n# only a comment\n-1 4:.25\r\n"
+
+
+def write(folder, text: str, name: str = "a") -> Libsvm:
+    (folder / name).write_text(text, newline="")
+    return Libsvm(root=str(folder), train=name, test=name)
+
+
+def test_lines_become_dense_rows_and_labels_classes(tmp_path):
+    data = load(write(tmp_path, LINES))
+    assert data.spec == Spec("classification", (4,), "float32", 2)
+    inputs, labels = data.train.batch(np.arange(4), 0)
+    assert inputs.tolist() == [[0.5, 0, -20, 0], [0, 1, 0, 0], [0, 0, 0, 0], [0, 0, 0, 0.25]]
+    assert labels.tolist() == [1, 0, 1, 0]
+
+
+@pytest.mark.parametrize("labels", [(-1, 1), (1, 2), (0, 1), (3, 7, 12), (-0.5, 0.5)])
+def test_any_set_of_labels_maps_to_0_to_c(tmp_path, labels):
+    config = write(tmp_path, "".join(f"{labels[i % len(labels)]} 1:{i}\n" for i in range(12)))
+    data = load(config)
+    assert data.spec.n_outputs == len(labels)
+    assert data.train.labels().tolist() == [i % len(labels) for i in range(12)]
+
+
+def test_the_set_may_be_wider_than_what_occurs(tmp_path):
+    (tmp_path / "t").write_text("-1 2:3\n+1 1:1\n")
+    write(tmp_path, LINES)
+    data = load(Libsvm(root=str(tmp_path), train="a", test="t"))
+    assert data.test.batch(np.arange(2), 0)[0].tolist() == [[0, 3, 0, 0], [1, 0, 0, 0]]
+    wide = load(Libsvm(root=str(tmp_path), train="a", test="t", n_features=9))
+    assert wide.spec.input_shape == (9,)
+    assert wide.train.batch(np.arange(4), 0)[0][:, 4:].abs().sum() == 0
+
+
+def test_counting_from_0(tmp_path):
+    (tmp_path / "a").write_text("1 0:5 2:6\n2 1:7\n")
+    data = load(Libsvm(root=str(tmp_path), train="a", test="a", first_index=0))
+    assert data.train.batch(np.arange(2), 0)[0].tolist() == [[5, 0, 6], [0, 7, 0]]
+
+
+def test_a_part_is_held_out_by_class_and_limits_hold(tmp_path):
+    (tmp_path / "a.bz2").write_bytes(
+        bz2.compress("".join(f"{1 + (i % 10 == 0)} 1:{i + 1}\n" for i in range(200)).encode())
+    )
+    data = load(Libsvm(root=str(tmp_path), train="a"))
+    assert np.bincount(data.train.labels()).tolist() == [144, 16]
+    assert np.bincount(data.test.labels()).tolist() == [36, 4]
+    rows = np.concatenate([part.inputs[:, 0] for part in (data.train, data.test)])
+    assert sorted(rows.tolist()) == list(range(1, 201))
+    for part in (data.train, data.test):
+        assert ((part.inputs[:, 0].astype(int) - 1) % 10 == 0).tolist() == part.labels().tolist()
+    limited = load(Libsvm(root=str(tmp_path), train="a", limit_train=7, limit_test=5))
+    assert (len(limited.train), len(limited.test)) == (7, 5)
+
+
+@pytest.mark.parametrize(
+    ("line", "wrong"),
+    [
+        ("one 1:2", "'one' is not a label"),
+        ("1 2", "'2' is not index:value"),
+        ("1 1:x", "'1:x' is not index:value"),
+        ("1 1:nan", "'1:nan' is not index:value"),
+        ("1 1:2 1:3", "index [12] is not the highest yet: they must ascend"),
+        ("1 3:2 2:3", "index [12] is not the highest yet: they must ascend"),
+        ("1 0:2", r"index 0, but .* set data.first_index = 0"),
+        ("1 -1:2", "'-1:2' is not index:value"),
+        ("1 qid:3 1:2", "'qid:3' is not index:value"),
+        ("1,2 1:2", "'1,2' is not a label"),
+        ("1 1:1e60", "index 1 has a value that is too large for float32"),
+        ("1 1:1 2:-1e999", "index 2 has a value that is too large"),
+        ("1e999 1:1", "label 1e999 is too large"),
+        (f"1 {'9' * 5000}:1", "index 9{60} is beyond all that can be"),
+        ("\xff 1:1", "is not a label"),
+    ],
+)
+def test_a_malformed_line_is_named(tmp_path, line, wrong):
+    (tmp_path / "a").write_text(f"-1 1:1\n\n{line}\n+1 1:1\n", encoding="latin-1")
+    with pytest.raises(DataError, match=rf"a: line 3: .*{wrong}"):
+        load_on(2, Libsvm(root=str(tmp_path), train="a", test="a"))
+
+
+@pytest.mark.parametrize("end", ["nan", "1,5", "1:", "x"])
+def test_a_mistake_behind_much_that_is_right_is_found_at_once(tmp_path, end):
+    pairs = " ".join(f"{index}:{100 + index}" for index in range(1, 10_000))
+    (tmp_path / "a").write_text(f"1 1:1\n2 {pairs} 10000:{end}\n")
+    start = time.process_time()
+    with pytest.raises(DataError, match=rf"a: line 2: '10000:{end}' is not index:value"):
+        load(Libsvm(root=str(tmp_path), train="a", test="a"))
+    assert time.process_time() - start < 1
+
+
+def test_an_index_beyond_the_width(tmp_path):
+    (tmp_path / "a").write_text("1 1:1\n2 5:1\n")
+    with pytest.raises(DataError, match=r"line 2: index 5 is beyond data.n_features = 4"):
+        load(Libsvm(root=str(tmp_path), train="a", test="a", n_features=4))
+
+
+def test_a_label_that_training_lacks(tmp_path):
+    (tmp_path / "a").write_text("1 1:1\n2 1:1\n")
+    (tmp_path / "t").write_text("# t\n2 1:1\n3 1:1\n")
+    with pytest.raises(DataError, match=r"t: line 3: label 3 does not occur in .* are 1, 2"):
+        load(Libsvm(root=str(tmp_path), train="a", test="t"))
+
+
+@pytest.mark.parametrize(
+    ("text", "wrong"),
+    [
+        ("", "holds no example"),
+        ("1 1:1\n1 2:1\n", "1 distinct label"),
+        (
+            "1 1:1\n2 2:1\n",
+            "holds out none of the 2 samples; change it, or name a file with data.test",
+        ),
+        ("".join(f"{i / 7} 1:1\n" for i in range(1500)), "1500 distinct label"),
+    ],
+)
+def test_sets_that_cannot_be_classified(tmp_path, text, wrong):
+    (tmp_path / "a").write_text(text)
+    with pytest.raises(DataError, match=wrong):
+        load(Libsvm(root=str(tmp_path), train="a"))
+
+
+@pytest.mark.data
+@pytest.mark.parametrize(
+    ("train", "test", "shape"),
+    [
+        ("a9a", "a9a.t", (32_561, 16_281, 123)),
+        ("mushrooms", "", (6_499, 1_625, 112)),
+        ("phishing", "", (8_844, 2_211, 68)),
+    ],
+)
+def test_the_real_sets(data_root, train, test, shape):
+    folder = data_root / "libsvm"
+    data = load(Libsvm(root=str(folder), train=train, test=test))
+    assert (len(data.train), len(data.test), *data.spec.input_shape) == shape
+    assert data.spec.n_outputs == 2
+
+
+def test_measured_values_are_no_classes_unless_asked_for(tmp_path):
+    text = "".join(f"{i / 7:.3f} 1:{i}\n" for i in range(60))
+    config = write(tmp_path, text)
+    with pytest.raises(DataError, match=r"60 distinct labels .* data.task = \"regression\""):
+        load(config)
+    data = load(config.model_copy(update={"task": "regression"}))
+    assert data.spec == Spec("regression", (1,), "float32", 1)
+    assert data.train.batch(np.arange(2), 0)[1].tolist() == [[0.0], [pytest.approx(0.143)]]
+    assert load(config.model_copy(update={"task": "classification"})).spec.n_outputs == 60
+
+
+@pytest.mark.parametrize("task", ["classification", "regression"])
+def test_what_stays_sparse_is_the_same(tmp_path, monkeypatch, task):
+    """A set that would take gigabytes as a dense one takes what is in it."""
+    draw = np.random.default_rng(0)
+    lines = []
+    for row in range(40):
+        columns = np.unique(draw.integers(1, 90, draw.integers(0, 8)))
+        entries = " ".join(f"{column}:{draw.normal():.4f}" for column in columns)
+        lines.append(f"{1 + row % 2} {entries}\n")
+    config = write(tmp_path, "".join(lines)).model_copy(update={"task": task, "n_features": 95})
+    dense = load(config)
+    monkeypatch.setattr(libsvm, "_DENSE_BYTES", 0)
+    for data in load_on(2, config):
+        assert isinstance(data.train, libsvm.SparseSamples)
+        assert data.train.nbytes < dense.train.nbytes / 2
+        assert data.spec == dense.spec
+        ordered = SampleOrder(40, 0, 0, 1).next(40).indices
+        for chosen in (ordered, np.array([39, 0, 0, 17]), np.array([0])):
+            for own, plain in zip(
+                data.train.batch(chosen, 0), dense.train.batch(chosen, 0), strict=True
+            ):
+                assert own.equal(plain)
+
+
+def test_what_cannot_fit_is_refused_at_once_and_a_mark_is_skipped(tmp_path):
+    with pytest.raises(DataError, match=r"2,000 examples with 999,999,999 features .* GB free"):
+        load(write(tmp_path, "1 999999999:1\n-1 1:1\n" * 500))
+    with pytest.raises(DataError, match="index 99999999999999999999 is beyond"):
+        load(write(tmp_path, "1 99999999999999999999:1\n-1 1:1\n"))
+    assert load(write(tmp_path, "\ufeff" + LINES)).spec.n_outputs == 2
+
+
+def test_data_that_were_written_anew_are_remarked(tmp_path, monkeypatch):
+    lines = [f"{i % 2} 1:{i} 2:{i % 5}\n" for i in range(40)]
+    file, run = tmp_path / "a", tmp_path / "run"
+    file.write_text("".join(lines))
+    tree = {"data": {"kind": "libsvm", "root": str(tmp_path), "train": "a"}}
+    tree |= {"model": {"kind": "logistic"}, "lr": {"base": 0.01}, "record": {"progress": "none"}}
+
+    def remarks(steps: int) -> list[str]:
+        loaded = from_mapping(tree | {"train": {"steps": steps}})
+        options = Options(out=run, resume="auto")
+        run_threads(1, lambda comm: run_on(World(comm), loaded, options))
+        return [line["text"] for line in read(run / "metrics.jsonl") if line["kind"] == "note"]
+
+    remarks(1)
+    assert "anew" not in " ".join(remarks(2))
+    file.write_text("".join(reversed(lines)))
+    os.utime(file, (1e9, 1e9))
+    told = f"data.train: {file} was written anew since this run last started"
+    assert told in " ".join(remarks(3))
+
+    def meanwhile(session):
+        os.utime(file, (2e9, 2e9))
+        return run_training(session)
+
+    before = len(remarks(4))
+    monkeypatch.setattr(entrypoint, "run_training", meanwhile)
+    of_this_start = remarks(5)[before:]
+    assert [told in text for text in of_this_start].count(True) == 1
+    assert told in of_this_start[-1]

@@ -1,0 +1,376 @@
+"""Tables as people save them: each is read right, or refused with the key that helps."""
+
+from __future__ import annotations
+
+import gzip
+import re
+import sys
+import types
+
+import numpy as np
+import pandas
+import pytest
+from data_files import load, load_on
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.config.loader import load as read_file
+from hpctrain.config.resume_check import as_begun
+from hpctrain.config.toml_write import tree_to_toml
+from hpctrain.data import NamedColumns
+from hpctrain.errors import ConfigError, DataError
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import run_threads
+
+ROWS = [(50.5 + i, i * 7 % 90, 1234.5 + 2000 * i) for i in range(40)]
+NAMES = "size,age,price\n"
+PLAIN = NAMES + "".join(f"{size},{age},{price}\n" for size, age, price in ROWS)
+GERMAN = PLAIN.replace(",", ";").replace(".", ",")
+
+
+def each(form):
+    return "".join(form.format(n, *row) for n, row in enumerate(ROWS))
+
+
+SAVED = {
+    "German Excel": (GERMAN, {}),
+    "a title": ("Sales in Lyon;;\r\n;;\r\n" + GERMAN.replace("\n", "\r\n"), {}),
+    "a title without separators": ("Sales in Lyon\n\n" + PLAIN, {}),
+    "German Excel with tabs": (GERMAN.replace(";", "\t"), {}),
+    "byte-order mark": ("\ufeff" + PLAIN, {}),
+    "Windows lines": (PLAIN.replace("\n", "\r\n"), {}),
+    "UTF-16": (PLAIN.encode("utf-16"), {}),
+    "numbers of rows": ("," + NAMES + each("{0},{1},{2},{3}\n"), {}),
+    "quoted": (NAMES + each('"{1}","{2}","{3}"\n'), {}),
+    "thousands": (NAMES + each('{1},{2},"{3:,.2f}"\n'), {"options": {"thousands": ","}}),
+    "dates": ("day," + NAMES + each("2024-01-{0:02},{1},{2},{3}\n"), {"leave_out": ["day"]}),
+    "a line for Excel": ("sep=;\r\n" + PLAIN.replace(",", ";"), {}),
+    "comments": ("# station 4\n# 2024\n" + PLAIN, {}),
+    "NumPy": ("# size age price\n" + each("{1:e} {2:e} {3:e}\n"), {}),
+    "gzip": (gzip.compress(PLAIN.encode()), {}),
+    "Windows letters": (
+        PLAIN.replace("size", "Größe").encode("cp1252"),
+        {"options": {"encoding": "cp1252"}},
+    ),
+    "R": (NAMES + each("{0},{1},{2},{3}\n"), {"options": {"index_col": 0}}),
+    "no names": (PLAIN[len(NAMES) :], {"options": {"names": ["size", "age", "price"]}}),
+    "sums": (PLAIN + "Total,,\n", {"options": {"nrows": 40}}),
+    "empty cells": (PLAIN + "3.5,,20\n", {"drop_empty": True}),
+}
+
+
+def saved(folder, content):
+    path = folder / "houses.csv"
+    path.write_bytes(content if isinstance(content, bytes) else content.encode())
+    return {"train": str(path), "targets": "price"}
+
+
+def rows_of(data):
+    """All samples in the units of the file, by size."""
+    parts = []
+    for samples in (data.train, data.test):
+        inputs, targets = samples.batch(np.arange(len(samples)), 0)
+        found, spec = data.found, data.spec
+        inputs = inputs.numpy() * found["std"] + found["mean"]
+        targets = targets.numpy() * spec.target_std + spec.target_mean
+        parts.append(np.hstack([inputs, targets]))
+    rows = np.concatenate(parts)
+    return rows[rows[:, 0].argsort()]
+
+
+@pytest.mark.parametrize("kind", SAVED)
+def test_tables_as_people_save_them(kind, tmp_path):
+    content, key = SAVED[kind]
+    given = saved(tmp_path, content)
+    if key:
+        with pytest.raises((DataError, ConfigError)) as caught:
+            load(NamedColumns(**given))
+        told = re.sub(r"[{}\" =]", "", str(caught.value))
+        for name, value in key.get("options", key).items():
+            assert name in told
+            assert str(value) in told or isinstance(value, list | bool)
+    data = load(NamedColumns(**given, **key))
+    assert rows_of(data) == pytest.approx(np.array(ROWS), rel=1e-5, abs=1e-3)
+    assert data.columns.startswith(("price from size, age", "price from Größe, age"))
+
+
+def test_parquet_with_and_without_an_index(tmp_path):
+    pytest.importorskip("pyarrow")
+    frame = pandas.DataFrame(ROWS, columns=["size", "age", "price"])
+    frame["name"] = "x"
+    given = {
+        "train": str(tmp_path / "houses.parquet"),
+        "targets": "price",
+        "inputs": ["size", "age"],
+    }
+    for one in (frame, frame[::-1], frame.set_index("age")):
+        one.to_parquet(given["train"])
+        assert rows_of(load(NamedColumns(**given))) == pytest.approx(
+            np.array(ROWS), rel=1e-5, abs=1e-3
+        )
+
+
+def test_a_number_that_can_be_read_in_two_ways_is_refused(tmp_path):
+    text = "size;price\n" + "".join(f"{i};{i + 1}.500\n" for i in range(40))
+    given = saved(tmp_path, text)
+    with pytest.raises(DataError, match=r'price holds 1\.500.* decimal = "\." .* thousands = "\."'):
+        load(NamedColumns(**given))
+    data = load(NamedColumns(**given, options={"thousands": "."}))
+    assert rows_of(data)[0].tolist() == pytest.approx([0, 1500], abs=1e-3)
+
+
+def test_a_comma_that_may_stand_between_thousands_is_refused(tmp_path):
+    text = "size;price\n" + "".join(f"{i};{i + 1},500\n" for i in range(40))
+    given = saved(tmp_path, text)
+    with pytest.raises(DataError, match=r'decimal = ",".* or .*thousands = ","'):
+        load(NamedColumns(**given))
+
+
+@pytest.mark.parametrize(
+    ("text", "keys", "told"),
+    [
+        (NAMES, {}, "has no rows"),
+        (
+            NAMES + each("{1},n{0},{3}\n"),
+            {},
+            r'age holds 32 different texts in training.*leave_out = \["age"\]',
+        ),
+        (NAMES + each("{1},?,{3}\n"), {}, r'age holds "\?".* na_values = \["\?"\]'),
+        (NAMES + each('{1},"1.{0:03},5",{3}\n'), {}, r'decimal = ",", thousands = "\."'),
+        (NAMES + each("{1},{2},7\n"), {}, "price is 7 in every row: nothing to learn"),
+        (
+            NAMES + each("{1},NA,{3}\n") + "1,old,2\n" * 9,
+            {},
+            r"empty cells in age \(40\).* keep_default_na = false",
+        ),
+        (PLAIN, {"inputs": ["price"]}, "columns that are no targets"),
+        (PLAIN, {"options": {"seperator": ";"}}, "pandas.read_csv: .*seperator"),
+        (
+            PLAIN,
+            {"leave_out": ["tax"]},
+            "no column tax in .*houses.csv, which has size, age, price",
+        ),
+        ("PK\x03\x04", {}, "save the sheet as CSV"),
+    ],
+)
+def test_what_cannot_be_meant_is_refused(text, keys, told, tmp_path):
+    with pytest.raises((DataError, ConfigError), match=told):
+        load(NamedColumns(**saved(tmp_path, text), **keys))
+
+
+def test_words_are_a_0_or_1_for_each_and_classes_by_the_alphabet(tmp_path):
+    text = "kind,city,size\n" + "".join(f"{'ab'[i % 2]},{'RKL'[i % 3]}.,{i}\n" for i in range(60))
+    given = saved(tmp_path, text) | {"standardise": False}
+    data = load(NamedColumns(**given | {"targets": "kind"}))
+    inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
+    assert (data.classes, data.spec.n_outputs, inputs.shape[1]) == (["a", "b"], 2, 4)
+    assert (inputs[:, 3] % 2).tolist() == targets.tolist()
+    assert inputs[:, :3].argmax(1).tolist() == [[2, 0, 1][int(i) % 3] for i in inputs[:, 3]]
+    assert data.columns == "kind from city (K., L., R.: 0 or 1 each), size"
+
+
+def test_a_held_out_file_changes_no_input_and_no_task(tmp_path):
+    city = "city,flat,size\n"
+    given = saved(tmp_path, city + "".join(f"{'RKL'[i % 3]}.,0.1,{i}\n" for i in range(40)))
+    given |= {"targets": "size", "test": str(tmp_path / "new.csv")}
+    rows = [f"{'KO'[i % 2]}.,0.2,{i % 9}\n" for i in range(200)]
+    (tmp_path / "new.csv").write_text(city + "".join(rows))
+    data = load(NamedColumns(**given))
+    inputs = data.test.batch(np.arange(2), 0)[0].numpy() * data.found["std"] + data.found["mean"]
+    assert inputs == pytest.approx(np.array([[1, 0, 0, 0.2], [0, 0, 0, 0.2]]), abs=1e-6)
+    assert data.columns == (
+        "size from city (K., L., R.: 0 or 1 each; held out also O.: 0 everywhere), flat"
+    )
+    assert data.spec.task == "regression", "as the training file has it"
+
+
+def test_a_model_is_measured_on_other_files_with_the_words_and_classes_that_it_learnt(tmp_path):
+    text = "kind,city\n" + "".join(f"{i % 3},{'RKL'[i % 3]}.\n" for i in range(60))
+    given = saved(tmp_path, text) | {"targets": "kind"}
+    found = load(NamedColumns(**given)).found
+    saved(tmp_path, "kind,city\n" + "".join(f"{1 + i % 2},{'KL'[i % 2]}.\n" for i in range(40)))
+    data = load(NamedColumns(**given | found))
+    inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
+    assert (data.classes, inputs.shape[1], data.spec.n_outputs) == (["0", "1", "2"], 3, 3)
+    assert (inputs[:, :2].argmax(1) + 1).tolist() == targets.tolist()
+    with pytest.raises(DataError, match=r"kind holds 1, and data.classes are 0, 2"):
+        load(NamedColumns(**given | found | {"classes": ["0", "2"]}))
+
+
+def test_statistics_are_those_of_the_training_rows(tmp_path):
+    data = load_on(2, NamedColumns(**saved(tmp_path, PLAIN)))[1]
+    inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
+    for part in (inputs, targets):
+        assert part.mean(0).tolist() == pytest.approx([0] * part.shape[1], abs=1e-6)
+        assert part.std(0, correction=0).tolist() == pytest.approx(
+            [1] * part.shape[1], rel=1e-5, abs=1e-3
+        )
+    assert abs(data.test.batch(np.arange(len(data.test)), 0)[0].mean(0)).max() > 0.01
+
+
+@pytest.mark.parametrize(
+    ("column", "keys", "task", "question"),
+    [
+        ("mark", {}, "classification", 'numbers to predict? then data.task = "regression"'),
+        ("mark", {"task": "regression"}, "regression", ""),
+        ("age", {}, "regression", 'classes? then data.task = "classification"'),
+        ("size", {}, "regression", ""),
+    ],
+)
+def test_whole_numbers_are_classes_where_they_are_few(column, keys, task, question, tmp_path):
+    text = "mark,size,age\n" + "".join(f"{1 + i % 5},{i}.5,{i}\n" for i in range(60))
+    data = load(NamedColumns(**saved(tmp_path, text) | {"targets": column}, **keys))
+    assert (data.spec.task, data.question) == (task, question)
+
+
+def test_a_price_is_learnt_at_the_first_try_and_its_error_is_in_its_unit(tmp_path, monkeypatch):
+    own = types.ModuleType("own_numbers")
+    own.mae = lambda outputs, targets: {
+        "mae": float((outputs - targets).abs().mean()), "largest": float(targets.max())
+    }  # fmt: skip
+    monkeypatch.setitem(sys.modules, "own_numbers", own)
+    tree = {
+        "data": {"kind": "table", **saved(tmp_path, PLAIN)}, "model": {"kind": "mlp"},
+        "lr": {"base": 0.01}, "batch": {"batch_global": 8}, "train": {"epochs": 40},
+        "record": {"progress": "none"}, "evaluate": {"metrics": "own_numbers:mae"},
+    }  # fmt: skip
+    run = from_mapping(tree)
+    out = Options(out=tmp_path / "run")
+    results = run_threads(2, lambda comm: run_on(World(comm), run, out))[0].results
+    assert 10 < results["rmse"] < 0.1 * np.std([row[2] for row in ROWS])
+    assert 0.3 * results["rmse"] < results["mae"] <= results["rmse"]
+    assert results["largest"] in [pytest.approx(price) for _, _, price in ROWS]
+    assert results["rmse"] == pytest.approx(
+        np.sqrt(2 * results["loss"])
+        * read_file(tmp_path / "run/config.toml").run.data.target_std[0]
+    )
+
+
+NAMED_ROWS = "name," + NAMES + "".join(f"{'n' * (n + 2)},{n}.5,{7 - n},{n}00\n" for n in range(6))
+
+
+@pytest.mark.parametrize(
+    "last", ["Total,18,27,1500", "Summe,18,27,1500", ",18,27,1500", "Alle,,,1500", "Mean,3,4.5,250"]
+)
+def test_a_totals_row_is_refused_in_a_small_table_of_names(last, tmp_path):
+    given = saved(tmp_path, NAMED_ROWS + last) | {"leave_out": ["name"]}
+    with pytest.raises(DataError, match="sums.* nrows = 6 } leaves it out, 7 keeps it"):
+        load(NamedColumns(**given))
+    assert rows_of(load(NamedColumns(**given, options={"nrows": 6})))[-1] == pytest.approx(
+        [5.5, 2, 500]
+    )
+
+
+def test_one_number_that_equals_a_sum_makes_no_totals_row(tmp_path):
+    given = saved(tmp_path, NAMED_ROWS + "last,18,1,50") | {"leave_out": ["name"]}
+    assert rows_of(load(NamedColumns(**given)))[-1] == pytest.approx([18, 1, 50], rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (NAMES + each("{1},{2},${3}\n"), r'Remove "\$" from the cells; .* as numbers$'),
+        (NAMES + each("{1}%,{2},{3}\n"), 'Remove "%" from the cells'),
+        (PLAIN + "inf,1,2\n", r"csv: infinite values in size \(1\), of 41 rows"),
+        (PLAIN + "#DIV/0!,1,2\n3,1,2\n", r'na_values = \["#DIV/0!"\]'),
+        (PLAIN + " ,1,2\n3,1,2\n", r"empty cells in size \(1\)"),
+        (NAMES + each("{1},{2},1\xa0{0:03}\n"), "without the separator between thousands"),
+        (NAMES + "m2,years,EUR\n" + PLAIN[len(NAMES) :], "if the first row holds units"),
+        (NAMES + "1,?,2\n" + each("{1},old,{3}\n"), r'age holds "\?", among words'),
+        ("size;price\n1;950\n2;1.200\n3;1.450\n", r"1\.200, which can be read in two ways"),
+        (f"```csv\n{PLAIN}```\n", "Markdown code fence"),
+        (PLAIN.encode("utf-16-le"), "UTF-16 without a byte-order mark"),
+        ("", "is empty"),
+    ],
+)
+def test_a_refusal_names_its_cause(text, message, tmp_path):
+    with pytest.raises(DataError, match=message):
+        load(NamedColumns(**saved(tmp_path, text)))
+
+
+@pytest.mark.parametrize("options", [{"encoding": "none"}, {"index_col": 9}, {"chunksize": 5}])
+def test_options_that_pandas_cannot_follow(options, tmp_path):
+    with pytest.raises(ConfigError, match=r"data\.options"):
+        load(NamedColumns(**saved(tmp_path, PLAIN), options=options))
+
+
+@pytest.mark.parametrize("rows", [[18], range(39)], ids=["line 20", "every line"])
+@pytest.mark.parametrize("separators", [",|", ",;", ",\t", ";|", "\t;", ";,"])
+def test_another_separator_inside_a_cell(separators, rows, tmp_path):
+    sep, inside = separators
+    lines = [f"a{inside if n in rows else ''}b{sep}{n}.5\n" for n in range(39)]
+    data = load(NamedColumns(**saved(tmp_path, f"tags{sep}price\n" + "".join(lines))))
+    assert data.columns.startswith("price from tags (")
+    assert f"a{inside}b" in data.columns
+
+
+@pytest.mark.parametrize("name", ["PK", "PAR1"])
+def test_a_first_column_named_like_the_mark_of_a_binary_format(name, tmp_path):
+    data = load(NamedColumns(**saved(tmp_path, PLAIN.replace("size", name))))
+    assert data.columns == f"price from {name}, age"
+
+
+def test_a_folder_of_parquet_files(tmp_path):
+    pytest.importorskip("pyarrow")
+    given = NamedColumns(train=str(tmp_path), targets="price")
+    with pytest.raises(DataError, match="a folder without Parquet files"):
+        load(given)
+    frame = pandas.DataFrame(ROWS, columns=["size", "age", "price"]).assign(age=[3, 9] * 20)
+    frame.to_parquet(tmp_path, partition_cols=["age"])
+    assert rows_of(load(given)) == pytest.approx(frame.to_numpy(), rel=1e-5)
+
+
+@pytest.mark.parametrize("cell", [[1, 2], {"a": 1}, b"\xff"])
+def test_parquet_cells_that_are_no_single_values(cell, tmp_path):
+    pytest.importorskip("pyarrow")
+    pandas.DataFrame({"photo": [cell] * 9, "price": range(9)}).to_parquet(tmp_path / "t.parquet")
+    with pytest.raises(DataError, match="photo holds lists or binary data"):
+        load(NamedColumns(train=str(tmp_path / "t.parquet"), targets="price"))
+
+
+def test_dropped_rows_are_counted_and_none_can_be_a_class(tmp_path):
+    rows = [f"{n if n != 4 else ''},{['None', 'Mild', 'Severe'][n % 3]}\n" for n in range(60)]
+    given = saved(tmp_path, "size,price\n" + "".join(rows)) | {"drop_empty": True}
+    assert load(NamedColumns(**given)).columns == (
+        "price from size; dropped 21 of 60 rows for empty cells in size (1), price (20); NA, None "
+        "and null count as empty unless data.options = { keep_default_na = false }"
+    )
+    data = load(NamedColumns(**given, options={"keep_default_na": False}))
+    assert (data.classes, len(data.train) + len(data.test)) == (["Mild", "None", "Severe"], 59)
+
+
+COMPOSED, DECOMPOSED = "\xc9vry", "E\u0301vry"
+
+
+def cities(*names):
+    return "city,price\n" + "".join(f"{names[n % len(names)]},{n}.5\n" for n in range(60))
+
+
+def test_both_forms_of_an_accent_are_one_category_class_and_column(tmp_path):
+    text = cities(COMPOSED, "Lyon", DECOMPOSED)
+    assert load(NamedColumns(**saved(tmp_path, text))).found["words"] == {
+        "city": ["Lyon", COMPOSED]
+    }
+    given = saved(tmp_path, text.replace("city", DECOMPOSED))
+    for name in (COMPOSED, DECOMPOSED):
+        assert load(NamedColumns(**given | {"targets": name})).classes == ["Lyon", COMPOSED]
+
+
+@pytest.mark.parametrize("learnt", [[DECOMPOSED, "Lyon"], [DECOMPOSED, "Lyon", COMPOSED]])
+def test_a_released_run_keeps_its_decomposed_categories(learnt, tmp_path):
+    data = saved(tmp_path, cities(*learnt)) | {"kind": "table", "standardise": False}
+    tree = {"data": data, "model": {"kind": "mlp"}, "lr": {"base": 0.1}, "train": {"steps": 1}}
+    (tmp_path / "config.toml").write_text(tree_to_toml({"data": {"words": {"city": learnt}}}))
+    resumed = load(as_begun(from_mapping(tree).run, tmp_path).data)
+    inputs, targets = resumed.train.batch(np.arange(len(resumed.train)), 0)
+    assert inputs.tolist() == np.eye(len(learnt))[targets[:, 0].long() % len(learnt)].tolist()
+
+
+@pytest.mark.parametrize("other", ["LYON", "Lyon.", "\uff2cyon", "Lyon\u200b"])
+def test_similar_spellings_get_a_remark(other, tmp_path):
+    given = saved(tmp_path, cities("Lyon", "Rome", other))
+    pair = " and ".join(map(repr, sorted(["Lyon", other])))
+    for target in ("price", "city"):
+        assert load(NamedColumns(**given | {"targets": target})).columns.endswith(
+            f"; check the spelling in city: {pair} count as different categories"
+        )

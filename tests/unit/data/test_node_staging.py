@@ -1,0 +1,174 @@
+"""Data on a disk of the node: copied once, whole, and read there."""
+
+from __future__ import annotations
+
+import fcntl
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from hpctrain.analysis.diversity import measure_run
+from hpctrain.config.loader import from_mapping
+from hpctrain.data import ArrayFiles, Digits, ImageFolder, Text
+from hpctrain.data.node_staging import staged
+from hpctrain.errors import ConfigError, DataError
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import RankError, run_threads
+from tests.golden_run import MLP, step_losses
+
+
+@pytest.fixture
+def arrays(tmp_path):
+    draw = np.random.default_rng(0)
+    (tmp_path / "shared").mkdir()
+    np.savez(tmp_path / "shared/set.npz", x=draw.normal(size=(60, 4)), y=draw.normal(size=(60, 1)))
+    np.save(tmp_path / "shared/x.npy", draw.normal(size=(60, 4)))
+    return tmp_path
+
+
+def on_two_nodes(source, size=4):
+    """The table of each rank, and what was told."""
+    told = []
+    try:
+        tables = run_threads(
+            size, lambda comm: staged(source, comm.node(), told.append), node_of=[0, 0, 1, 1]
+        )
+    except RankError as error:
+        raise error.__cause__ from None
+    return tables, told
+
+
+def test_files_are_copied_once_and_read_there(arrays, monkeypatch):
+    monkeypatch.setenv("NEAR", str(arrays / "near"))
+    names = {"inputs": "x.npy", "targets": "set.npz:y"}
+    source = ArrayFiles(root=str(arrays / "shared"), stage="$NEAR", **names)
+    tables, told = on_two_nodes(source)
+    assert [line.split(",")[0] for line in told] == [
+        f"data.stage: {count} file(s)" for count in (1, 1, 0, 0)
+    ]
+    assert all(table.inputs.startswith(str(arrays / "near/hpctrain-")) for table in tables)
+    assert tables[3].targets.endswith("set.npz:y")
+    shutil.rmtree(arrays / "shared")
+    inputs, targets = run_threads(1, lambda comm: tables[0].load(comm, 0))[0].train.batch(
+        np.arange(3), 0
+    )
+    assert (inputs.shape, targets.shape) == ((3, 4), (3, 1))
+
+
+def test_what_has_changed_is_copied_again_and_what_was_cut_short_goes_on(arrays):
+    words = arrays / "words.txt"
+    words.write_text("ab" * 500)
+    source = Text(root=str(arrays), train="words.txt", stage=str(arrays / "near"))
+    copy = Path(on_two_nodes(source)[0][0].train)
+    words.write_text("cd" * 600)
+    on_two_nodes(source)
+    assert copy.read_text() == "cd" * 600
+    assert [path.name for path in copy.parent.iterdir()] == ["words.txt"], "nothing half copied"
+
+
+def test_what_has_gone_from_a_folder_goes_from_its_copy(tmp_path):
+    """A node with yesterday's copy has the same images and classes as one without."""
+    near, photos = tmp_path / "near", tmp_path / "photos"
+    source = ImageFolder(root=str(tmp_path), train="photos", stage=str(near))
+
+    def staged_files():
+        copy = Path(on_two_nodes(source)[0][0].train)
+        return copy, sorted(str(path.relative_to(copy)) for path in copy.rglob("*"))
+
+    for name in ("cat/1.png", "cat/2.png", "dog/1.png", "cow/old/1.png"):
+        (photos / name).parent.mkdir(parents=True, exist_ok=True)
+        (photos / name).write_text(name)
+    (photos / "empty").mkdir()
+    copy, _ = staged_files()
+    for name in ("copied", "killed"):
+        (copy / f"cat/.staging-{name}").write_text("half of it")
+    (near / "notes.txt").write_text("not of these data")
+    (photos / "cat/1.png").unlink()
+    shutil.rmtree(photos / "cow")
+    with (copy / "cat/.staging-copied").open() as by_another_job:
+        fcntl.flock(by_another_job, fcntl.LOCK_EX)
+        assert staged_files()[1] == [
+            "cat", "cat/.staging-copied", "cat/2.png", "dog", "dog/1.png", "empty",
+        ]  # fmt: skip
+    assert (near / "notes.txt").exists()
+    with pytest.raises(ConfigError, match="which would hold its own copy"):
+        on_two_nodes(source.model_copy(update={"stage": str(photos / "near")}))
+
+
+def test_what_was_not_copied_is_neither_deleted_nor_trained_on(tmp_path):
+    source = ImageFolder(root=str(tmp_path), train="photos", stage=str(tmp_path / "near"))
+    (tmp_path / "photos/cat").mkdir(parents=True)
+    (tmp_path / "photos/cat/1.png").write_text("cat")
+    (tmp_path / "home").mkdir()
+    thesis = tmp_path / "home/thesis.tex"
+    thesis.write_text("three years of work")
+    copy = Path(on_two_nodes(source)[0][0].train)
+    for path, make in (
+        (copy / "dog", lambda path: path.symlink_to(thesis.parent)),
+        (copy / "cat/2.png", lambda path: path.symlink_to(thesis)),
+        (copy / "cat/2.png", lambda path: path.write_text("another")),
+    ):
+        make(path)
+        with pytest.raises(DataError, match=f"{path} lies in a copy.*was not copied by hpctrain"):
+            on_two_nodes(source)
+        path.unlink()
+    on_two_nodes(source)
+    assert thesis.read_text() == "three years of work"
+
+
+def test_folders_that_others_made_first_have_no_effect(tmp_path):
+    """On a disk that people share, anybody can compute the name and put a link there."""
+    near, home = tmp_path / "near", tmp_path / "home"
+    near.mkdir()
+    home.mkdir()
+    (home / "thesis.tex").write_text("three years of work")
+    (tmp_path / "photos/cat").mkdir(parents=True)
+    (tmp_path / "photos/cat/1.png").write_text("cat")
+    source = ImageFolder(root=str(tmp_path), train="photos", stage=str(near))
+    (first,) = {Path(table.train) for table in on_two_nodes(source)[0]}
+    assert first.parents[1].stat().st_mode & 0o777 == 0o700
+    shutil.rmtree(near)
+    (near / first.relative_to(near).parts[0]).mkdir(parents=True)
+    open_to_all = near / first.relative_to(near).parts[0]
+    open_to_all.chmod(0o777)
+    (open_to_all / "files").symlink_to(home)
+    (near / f"{open_to_all.name}-2").symlink_to(home)
+    found = [{Path(table.train) for table in on_two_nodes(source)[0]} for _ in range(2)]
+    assert found[0] == found[1]
+    (copy,) = found[0]
+    assert copy.parents[1].parent == near
+    assert copy.parents[1].name not in (open_to_all.name, f"{open_to_all.name}-2")
+    assert [path.name for path in home.iterdir()] == ["thesis.tex"]
+    assert (home / "thesis.tex").read_text() == "three years of work"
+
+
+def test_what_is_wrong_is_said(arrays, monkeypatch):
+    keys = {"root": str(arrays / "shared"), "inputs": "x.npy", "targets": "x.npy"}
+    with pytest.raises(ConfigError, match=r"\$NOWHERE.*is not set"):
+        on_two_nodes(ArrayFiles(stage="$NOWHERE/x", **keys))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100))
+    with pytest.raises(DataError, match="needs 2.05 kB more on .* has 100 B free; name a larger"):
+        on_two_nodes(ArrayFiles(stage=str(arrays / "near"), **keys))
+
+
+def test_other_data_stay_where_they_are():
+    assert staged(Digits(), None, print) == Digits()
+
+
+def test_a_run_is_the_same(arrays, tmp_path):
+    data = {"kind": "arrays", "root": str(arrays / "shared"), "inputs": "x.npy"}
+    data |= {"targets": "set.npz:y"}
+    losses = []
+    for name, stage in (("far", {}), ("near", {"stage": str(tmp_path / "disk")})):
+        tree = MLP | {"data": data | stage, "batch": {"batch_global": 8}}
+        options = Options(out=tmp_path / name)
+        run_threads(2, lambda comm, t=tree, o=options: run_on(World(comm), from_mapping(t), o))
+        losses.append(step_losses(tmp_path / name))
+    assert losses[0] == losses[1]
+    shutil.rmtree(tmp_path / "disk")
+    run_threads(1, lambda comm: measure_run(from_mapping(tree), World(comm)))
+    assert list((tmp_path / "disk").rglob("x.npy")), "hpctrain diversity reads there too"

@@ -1,0 +1,40 @@
+"""Nodes whose copies of the data differ are told before they cut different orders."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import types
+
+import pytest
+import torch
+from torch.utils.data import TensorDataset
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import RankError, run_threads
+
+
+def test_different_copies_are_refused(monkeypatch):
+    held = itertools.cycle([40, 36])
+    mine = types.ModuleType("mine")
+
+    def load():
+        count = next(held)
+        whole = TensorDataset(torch.ones(count, 3), torch.arange(count) % 2)
+        return whole, whole
+
+    mine.load = load
+    monkeypatch.setitem(sys.modules, "mine", mine)
+    loaded = from_mapping(
+        {
+            "data": {"kind": "mine:load", "n_outputs": 2}, "model": {"kind": "logistic"},
+            "lr": {"base": 0.1}, "batch": {"batch_global": 8}, "train": {"steps": 2},
+        }
+    )  # fmt: skip
+    said = r"different data: (40|36) training and .*; (40|36) training .* data\.stage"
+    with pytest.raises(RankError, match=said):
+        run_threads(
+            2, lambda comm: run_on(World(comm), loaded, Options(dry_run=True)), node_of=[0, 1]
+        )

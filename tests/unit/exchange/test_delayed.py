@@ -1,0 +1,100 @@
+"""What is the delayed exchange's own: when a sum comes out, and what it says of it."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from contract.rig import Rig, Row, assert_close, gradient, summed
+from torch import nn
+
+from hpctrain.custom_loop.attach import attach
+from hpctrain.errors import ConfigError, UsageError
+from hpctrain.exchange import Delayed
+from hpctrain.exchange.delayed import DelayedExchange
+from hpctrain.models.flat import FlatModel
+from hpctrain.transport.threads import run_threads
+from tests.fake_gpu import one_gpu
+
+
+def row(delay: int) -> Row:
+    return Row("delayed", Delayed(delay=delay))
+
+
+@pytest.mark.parametrize("size", [1, 2, 4])
+@pytest.mark.parametrize("delay", [1, 3])
+def test_a_sum_comes_out_so_many_steps_later(size, delay):
+    def rank_program(comm):
+        rig = Rig(comm, row(delay))
+        for step in range(6):
+            assert rig.step([gradient(comm.rank, step, rig.n)])
+            assert rig.arrived == (step >= delay)
+            if rig.arrived:
+                assert_close(rig.flat.grads_P.numpy(), summed(comm, step - delay, rig.n))
+
+    run_threads(size, rank_program)
+
+
+def test_sums_of_a_gpu_travel_from_memory_that_it_reaches_by_itself(monkeypatch):
+    def rank_program(comm):
+        exchange = DelayedExchange(FlatModel(nn.Linear(3, 2).to("cuda")), comm, 2)
+        for _ in range(6):
+            assert exchange.finish()
+            exchange.apply(keep=True)
+        exchange.close()
+
+    with one_gpu(monkeypatch) as gpu:
+        run_threads(2, rank_program)
+    assert gpu.pinned == 2 * 3  # two sums under way, and one that is being replaced
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf, 3e38])
+def test_a_gradient_that_is_not_finite_never_gets_under_way(value):
+    def rank_program(comm):
+        rig = Rig(comm, row(2))
+        finite = []
+        for step in range(6):
+            grad_P = gradient(comm.rank, step, rig.n)
+            if step == 1 and (comm.rank == 1 or value == 3e38):
+                grad_P[7] = value
+            with np.errstate(over="ignore"):
+                finite.append(rig.step([grad_P]))
+        return finite
+
+    assert run_threads(3, rank_program) == [[True, False, True, True, True, True]] * 3
+
+
+def test_an_attached_loop_waits_for_the_first_sum():
+    def rank_program(comm):
+        model = nn.Linear(3, 2)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        moved = []
+        with attach(model, optimizer, Delayed(delay=2), comm) as sync:
+            for step in range(4):
+                before_P = sync.flat.params_P.clone()
+                model(torch.full((1, 3), 1.0 + comm.rank + step)).sum().backward()
+                sync.step()
+                moved.append(not before_P.equal(sync.flat.params_P))
+            return moved, sync.flat.params_P.tolist()
+
+    first, second = run_threads(2, rank_program)
+    assert first == second
+    assert first[0] == [False, False, True, True]
+
+
+def test_a_scaler_is_refused():
+    def rank_program(comm):
+        model = nn.Linear(3, 2)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with pytest.raises(UsageError, match="an earlier pass.* Use torch.autocast with bfloat16"):
+            attach(model, optimizer, Delayed(), comm, scaler=torch.amp.GradScaler("cpu"))
+
+    run_threads(1, rank_program)
+
+
+def test_the_sums_of_another_delay_are_refused():
+    def rank_program(comm):
+        with pytest.raises(ConfigError, match="exchange.delay = 2; this run has 1"):
+            Rig(comm, row(1)).exchange.load_state(Rig(comm, row(2)).exchange.state())
+
+    run_threads(1, rank_program)

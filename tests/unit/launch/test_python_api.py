@@ -1,0 +1,178 @@
+"""`hpctrain.submit`: the script of the command, and a handle that tells how the run stands."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from dataclasses import fields
+from pathlib import Path
+
+import pytest
+from job_fakes import Fakes
+from typer.main import get_command
+
+import hpctrain
+from hpctrain.cli.main import app
+from hpctrain.errors import BackendError, UsageError
+from hpctrain.launch.job_request import job_for
+from hpctrain.launch.job_spec import Job
+from hpctrain.launch.site_profile import Site
+from hpctrain.launch.submit_options import JobOptions, request, rows
+from hpctrain.runs.schedulers.registry import SCHEDULERS
+
+RUN = {
+    "name": "mine",
+    "data": {"kind": "digits"},
+    "model": {"kind": "cnn"},
+    "lr": {"base": 0.1},
+    "train": {"epochs": 2},
+}
+STATUS = {
+    "step": 5, "samples": 9, "epoch": 1.0, "attempt": 1, "exit_code": 0, "pid": 1, "pid_start": 1,
+    "host": "n1", "job_id": "41", "updated_s": time.time(), "format": 1,
+}  # fmt: skip
+
+
+@pytest.fixture
+def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
+    made = Fakes(tmp_path / "fakes")
+    for name, says in {
+        "sbatch": "41\n",
+        "squeue": "",
+        "qsub": "5.s\n",
+        "qselect": "",
+    }.items():
+        made.add(name)
+        (made.folder / f"{name}-says").write_text(says)
+    for name, value in made.variables(HOME=tmp_path / "home").items():
+        monkeypatch.setenv(name, value)
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    return made
+
+
+def says(run: Path, state: str, **more: object) -> None:
+    run.mkdir(parents=True, exist_ok=True)
+    (run / "status.json").write_text(json.dumps(STATUS | {"state": state} | more))
+
+
+def test_a_dictionary_is_kept_beside_the_script_and_the_run_is_followed(fakes):
+    says(Path("runs/mine"), "stopped")  # by an earlier job
+    job = hpctrain.submit(RUN, scheduler="slurm", nodes=2, time="4h", set=["lr.base=0.2"])
+    assert (job.id, job.folder) == ("41", Path("runs/mine"))
+    text = job.script.read_text()
+    assert "#SBATCH --nodes=2\n" in text
+    assert "train+=(runs/mine.job/config-001.toml)\ntrain+=(--set=lr.base=0.2)\n" in text
+    line = "hpctrain submit runs/mine.job/config-001.toml --scheduler=slurm --nodes=2 --time=4h"
+    assert line in text, "who finds the script can type it"
+    assert 'kind = "cnn"' in Path("runs/mine.job/config-001.toml").read_text()
+    (fakes.folder / "squeue-says").write_text("PENDING\n")
+    assert (job.state, job.log) == ("waiting", "")
+    assert {"--me", "--name=mine"} <= set(fakes.words("squeue"))
+    (fakes.folder / "squeue-says").write_text("RUNNING\n")
+    assert job.state == "running"
+    assert job.results == {}
+    (fakes.folder / "squeue-says").write_text("")
+    assert job.state == "failed", "what an earlier job wrote is not its result"
+    says(job.folder, "stopped", step=7)
+    assert job.wait(every_s=0) == "stopped"
+    says(job.folder, "complete")
+    line = {"kind": "eval", "step": 9, "loss": 0.5, "accuracy": 0.9, "format": 1}
+    (job.folder / "metrics.jsonl").write_text(json.dumps(line) + "\n")
+    (job.script.parent / "slurm-41.log").write_text("said\n")
+    assert (job.state, job.results, job.log) == (
+        "complete",
+        {"loss": 0.5, "accuracy": 0.9},
+        "said\n",
+    )
+
+
+def test_the_cluster_that_took_the_job_is_asked(fakes):
+    (fakes.folder / "sbatch-says").write_text("41;wice\n")
+    asked = 'case "$*" in *--clusters=wice*) echo PENDING ;; esac\n'
+    fakes.add("squeue", f"#!/bin/bash\n{asked}")
+    job = hpctrain.submit(RUN, scheduler="slurm", directive=["--clusters=wice"])
+    assert (job.id, job.cluster, job.state) == ("41", "wice", "waiting")
+
+
+def test_what_a_profile_says_of_gpus_and_arrays_counts_where_nothing_is_given(fakes):
+    Path("mine.toml").write_text('scheduler = "slurm"\ngpu_kind = "a100"\nat_once = 2\n')
+    given = {"gpus_per_node": 4, "site": "mine.toml"}
+    text = hpctrain.submit(RUN, **given).script.read_text()
+    assert "#SBATCH --ntasks-per-node=4\n" in text
+    assert "#SBATCH --gpus-per-node=a100:4\n" in text
+    text = hpctrain.submit(RUN, **given | {"gpus_per_node": "v100:2"}).script.read_text()
+    assert "#SBATCH --gpus-per-node=v100:2\n" in text
+    assert "gpus-per-node" not in hpctrain.submit(RUN, site="mine.toml").script.read_text()
+    _, job = job_for(request({"site": "mine.toml", "seeds": "1-3"}))
+    assert job.tasks == "0-2%2"
+    _, job = job_for(request({"site": "mine.toml", "seeds": "1-3", "at_once": 0}))
+    assert job.tasks == "0-2"
+
+
+def test_any_option_of_a_job_can_stand_in_a_profile_and_is_outdone_by_hand(fakes):
+    """One row of a table makes the option, the argument and the key."""
+    Path("mine.toml").write_text('scheduler = "slurm"\nqueue = "gpu"\naccount = "p1"\nnodes = 3\n')
+    text = hpctrain.submit(RUN, site="mine.toml", account="p2").script.read_text()
+    assert "#SBATCH --partition=gpu\n#SBATCH --account=p2\n" in text
+    assert "#SBATCH --nodes=3\n" in text
+    command = get_command(app).commands["submit"]
+    for name in (row.name for row in rows(JobOptions)):
+        assert name in {one.name for one in command.params}
+        assert name in Site.model_fields
+        assert name in {one.name for one in fields(Job)}
+
+
+def test_a_program_of_ones_own_under_pbs(fakes):
+    job = hpctrain.submit(command=["python", "train.py"], scheduler="pbs", mem="8G")
+    assert (job.id, job.name) == ("5.s", "train")
+    assert "mem=8gb" in job.script.read_text()
+    assert job.state == "failed"
+    (fakes.folder / "qselect-says").write_text("6.s\n")
+    assert job.state == "running"
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"node": 2}, r"submit\(node=...\): there are .*nodes"),
+        ({"seeds": "1-3"}, "once per run"),
+        ({"set": "lr.base=1"}, r"a list of texts, such as \['lr.base=1'\]"),
+        ({"scheduler": None}, "--scheduler slurm or pbs"),
+        ({"nodes": "4"}, r"submit\(nodes='4'\): a whole number"),
+        ({"time": 3600}, "write 3600m or 3600s"),
+        ({"mem": 1.5, "site": Path("generic-slurm"), "out": None}, "--mem '1.5'"),
+        ({"config": {key: RUN[key] for key in RUN if key != "name"}}, "give it a name"),
+        ({"config": None, "command": "python a.py"}, r"a list of words: \['python', 'a.py'\]"),
+    ],
+)
+def test_a_mistake_submits_nothing(options, message, fakes):
+    with pytest.raises(UsageError, match=message):
+        hpctrain.submit(**{"config": RUN, "scheduler": "slurm"} | options)
+    assert fakes.words("sbatch") == []
+
+
+def test_a_scheduler_that_refuses_to_answer_is_no_end_of_the_run(fakes):
+    job = hpctrain.submit(RUN, scheduler="slurm")
+    (fakes.folder / "squeue-code").write_text("1")
+    with pytest.raises(BackendError, match="squeue ended with 1"):
+        _ = job.state
+    fakes.add("squeue", '#!/bin/bash\n[ -e "$FAKE/asked" ] || { touch "$FAKE/asked"; exit 1; }\n')
+    says(job.folder, "complete")
+    assert job.wait(every_s=0) == "complete"
+
+
+def test_a_cell_that_runs_again_names_the_job_that_is_there(fakes):
+    (fakes.folder / "squeue-says").write_text("40 40 RUNNING, start N/A, None\n")
+    with pytest.warns(UserWarning, match="called mine .* already: 40 RUNNING.* runs/mine too"):
+        assert hpctrain.submit(RUN, scheduler="slurm").id == "41"
+
+
+def test_only_a_scheduler_s_own_file_calls_its_commands():
+    package = Path(hpctrain.__file__).parent
+    commands = r'"(squeue|sinfo|sacctmgr|scancel|scontrol|sbatch|qstat|qselect|qsub|qdel)"'
+    files = package.rglob("*.py")
+    found = {file.relative_to(package) for file in files if re.search(commands, file.read_text())}
+    scripts = {Path("launch/slurm_script.py"), Path("launch/pbs_script.py")}
+    assert found - scripts == {Path(f"runs/schedulers/{name}.py") for name in SCHEDULERS}

@@ -1,0 +1,231 @@
+"""`hpctrain site new`: a profile from what a login node says (stand-ins of its commands)."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+from job_fakes import Fakes
+
+from hpctrain.cli.main import run_command_line
+from hpctrain.errors import BackendError
+from hpctrain.launch.site_profile import load_site
+from hpctrain.launch.site_wizard import draft
+
+SAYS = {
+    "sinfo": "cpu*|1-00:00:00|40|128|515000|(null)\ngpu|infinite|8|64+|1030000+|gpu:a100:4\n",
+    "srun": "MPI plugin types are...\n\tnone\n\tpmix\n\tpmi2\nspecific: pmix_v4\n",
+    "scontrol": "DefMemPerCPU            = 2000\nDefMemPerNode           = UNLIMITED\n",
+    "sacctmgr": "proj1|normal,long\nproj2|normal\n",
+    "mpirun": "mpirun (Open MPI) 4.1.6\n",
+}
+
+
+@pytest.fixture
+def login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
+    """Only what is put there is on PATH."""
+    fakes = Fakes(tmp_path / "fakes")
+    for tool in fakes.bin.iterdir():
+        tool.unlink()
+    for name, value in fakes.variables(HOME=tmp_path / "home").items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("PATH", f"{fakes.bin}:/bin")
+    monkeypatch.setattr(
+        "shutil.which", lambda name, path=None: name if (fakes.bin / name).exists() else None
+    )
+    return fakes
+
+
+def answer(login: Fakes, says: dict[str, str]) -> None:
+    for name, text in says.items():
+        login.add(name)
+        (login.folder / f"{name}-says").write_text(text)
+
+
+def test_slurm_with_open_mpi(login, capsys, monkeypatch):
+    answer(login, SAYS)
+    monkeypatch.setenv("LOADEDMODULES", "gcc/12:openmpi/4.1")
+    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    assert run_command_line(["site", "new", "mine"]) == 0
+    text = capsys.readouterr().out
+    site = load_site("mine")
+    assert (site.scheduler, site.launcher, site.mpi, site.srun_mpi) == (
+        "slurm", "srun", "openmpi", "pmix",
+    )  # fmt: skip
+    assert site.modules == ["gcc/12", "openmpi/4.1"]
+    for line in (
+        "#   cpu*: 1-00:00:00, 40 nodes of 128 cores, 503 GB\n",
+        "#   gpu: infinite, 8 nodes of 64+ cores, 1006 GB, gpu:a100:4\n",
+        "# A job without --mem gets 2000 MB (DefMemPerCPU).\n",
+        "# Accounts (--account): proj1, proj2\n",
+        "# Qualities of service (--qos): long, normal\n",
+        "next: hpctrain submit my.toml --site mine",
+    ):
+        assert line in text
+    assert run_command_line(["site", "new", "mine"]) == 2
+    assert "is there already" in capsys.readouterr().err
+    assert run_command_line(["site", "list"]) == 0
+    assert "mine" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("mpirun", "plugins", "expected"),
+    [
+        ("HYDRA build details", "pmi2", ("srun", "mpich", "pmi2")),
+        ("HYDRA build details", "cray_shasta pmi2", ("srun", "mpich", "pmi2")),
+        ("mpirun (Open MPI) 5.0", "pmi2", ("mpirun", "openmpi", None)),
+        ("Intel(R) MPI Library, Version 2021.15", "pmi2", ("mpirun", "mpich", None)),
+        ("something else", "pmix", ("srun", "openmpi", "pmix")),
+    ],
+)
+def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
+    answer(login, SAYS | {"mpirun": mpirun, "srun": plugins})
+    text = draft("mine", {})
+    found = {
+        key: value.strip('"') for key, _, value in (r.partition(" = ") for r in text.split("\n"))
+    }
+    assert (found["launcher"], found["mpi"], found.get("srun_mpi")) == expected
+    assert ("does not say whose it is" in text) == (mpirun == "something else")
+    assert ('MPI4PY_MPIABI = "mpich"' in text) == mpirun.startswith("Intel")
+    (login.folder / "mine.toml").write_text(text)
+    assert load_site(str(login.folder / "mine.toml")).scheduler == "slurm"
+
+
+@pytest.mark.parametrize(
+    "environment", [{"CRAY_MPICH_VERSION": "8.1"}, {"LOADEDMODULES": "gcc/12:cray-mpich/8.1"}]
+)
+def test_cray_has_no_launcher_but_srun(environment, login):
+    answer(login, SAYS | {"srun": "cray_shasta none pmi2 pmix"})
+    (login.bin / "mpirun").unlink()
+    text = draft("mine", environment)
+    assert 'launcher = "srun"\nmpi = "mpich"\nsrun_mpi = ""\n' in text
+    assert "load the MPI module" not in text
+
+
+def test_what_a_scheduler_says_in_another_form_is_passed_on(login):
+    rows = "cpu|1:00|4|128|N/A|(null)\ncpu|1:00|4|128|5\n\x1b[31mred\n"
+    answer(login, SAYS | {"sinfo": rows, "sacctmgr": "proj1\n", "scontrol": "none"})
+    text = draft("mine", {})
+    assert "#   cpu: 1:00, 4 nodes of 128 cores, memory N/A\n#   cpu|1:00|4|128|5\n" in text
+    assert "\x1b" not in text
+    assert "# Accounts (--account): proj1\n" in text
+    (login.folder / "mine.toml").write_text(text)
+    assert load_site(str(login.folder / "mine.toml")).scheduler == "slurm"
+
+
+def test_pbs_and_neither(login):
+    with pytest.raises(BackendError, match="login node"):
+        draft("mine", {})
+    answer(login, {"qstat": "Queue  Memory\nworkq  --\n", "mpiexec": "PALS version 1.2\n"})
+    text = draft("mine", {})
+    assert 'scheduler = "pbs"\nlauncher = "mpiexec"\nmpi = "mpich"\n' in text
+    assert "#   workq  --\n" in text
+
+
+SRUN = r"""#!/bin/bash
+[ "$1" != --mpi=list ] || exec cat "$FAKE/srun-says"
+way=default
+for word in "$@"; do
+    case "$word" in
+    --mpi=*) way=${word#*=} ;;
+    --ntasks=*) ranks=${word#*=} ;;
+    --cpus-per-task=*) cores=${word#*=} ;;
+    esac
+done
+[ "$way" = "$(cat "$FAKE/way")" ] || ranks="1 each, alone, of $ranks"
+echo "ranks: $ranks, cores: $cores"
+"""
+SBATCH = r"""#!/bin/bash
+grep -q "${NEEDS:+clusters=$NEEDS}" "$2" || { echo "sbatch: error: no cluster" >&2; exit 1; }
+export SLURM_JOB_ID=41 SLURM_JOB_NUM_NODES=2
+export SLURM_CPUS_PER_TASK=$(sed -n 's/^#SBATCH --cpus-per-task=//p' "$2")
+bash "$2" &>"${2%/*}/slurm-41.log"
+echo "41${NEEDS:+;$NEEDS}"
+"""
+SITES = {
+    "Cray": ({"LOADEDMODULES": "cray-mpich/8.1"}, None, "cray_shasta none pmi2 pmix", "default"),
+    "MPICH": ({}, "HYDRA build details", "cray_shasta none pmi2 pmix", "pmi2"),
+    "Juelich": ({}, "mpirun (Open MPI) 5.0", "none pmi2 pmix pspmix", "pspmix"),
+    "ParaStation MPI": ({"LOADEDMODULES": "psmpi/5"}, "?", "none pmi2 pmix pspmix", "default"),
+    "clusters": ({"SLURM_CLUSTERS": "wice"}, "mpirun (Open MPI) 4.1", "pmix", "pmix"),
+}
+
+
+@pytest.mark.parametrize("where", SITES)
+def test_a_job_that_tries_the_new_profile_starts_as_asked(
+    where, login, tmp_path, monkeypatch, capsys
+):
+    environment, mpirun, plugins, way = SITES[where]
+    answer(login, SAYS | {"srun": plugins, "squeue": "", "mpirun": mpirun or ""})
+    if mpirun is None:
+        (login.bin / "mpirun").unlink()
+    for name, text in {"srun": SRUN, "sbatch": SBATCH}.items():
+        login.add(name, text)
+    (login.folder / "way").write_text(way)
+    for name in ("CRAY_MPICH_VERSION", "LOADEDMODULES", "SLURM_CLUSTERS"):
+        monkeypatch.delenv(name, raising=False)
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("NEEDS", environment.get("SLURM_CLUSTERS", ""))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    code = run_command_line(["site", "new", "mine", "--try"])
+    out, err = capsys.readouterr()
+    assert (code, err) == (0, "")
+    assert "\nranks: 4, cores: 1\n" in out
+    if where == "clusters":
+        assert "--clusters=wice" in login.words("squeue")
+    Path("train.py").touch()
+    asked = "--site mine --time 1h --nodes 2 --ranks-per-node 3 --cpus-per-rank 8"
+    assert run_command_line(["submit", *asked.split(), "--out", "wide", "--", "train.py"]) == 0
+    assert "ranks: 6, cores: 8\n" in Path("runs/wide.job/slurm-41.log").read_text()
+
+
+def test_a_profile_that_does_not_work_is_corrected_and_tried_again(
+    login, tmp_path, monkeypatch, capsys
+):
+    answer(login, SAYS | {"squeue": ""})
+    login.add("sbatch", SBATCH)
+    login.add("srun", SRUN.replace('echo "ranks', 'exit 69\necho "ranks'))
+    (login.folder / "way").write_text("pmix")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    for _ in range(2):
+        assert run_command_line(["site", "new", "mine", "--try", "--gpus-per-node", "4"]) == 69
+        out, err = capsys.readouterr()
+        assert "attempt 1 ended with 69" in out
+        assert "the job ended with 69: correct" in err
+    assert "written:" not in out
+    assert "#SBATCH --gpus-per-node=a100:4\n" in Path("runs/try-mine.job/job-001.sh").read_text()
+
+
+def test_gpus_are_asked_for_by_their_kind_where_there_is_one(login):
+    answer(login, SAYS | {"scontrol": "MaxArraySize            = 101\n"})
+    text = draft("mine", {})
+    assert 'gpu_kind = "a100"\n' in text
+    assert "# An array has less than 101 runs (--seeds, --grid).\n" in text
+    rows = SAYS["sinfo"] + "old|1:00|4|64|5000|gpu:v100:2(S:0-1),nvme:1\n"
+    answer(login, {"sinfo": rows})
+    text = draft("mine", {})
+    assert "gpu_kind" not in text
+    assert "# GPUs by their kinds: --gpus-per-node a100:4 or v100:2\n" in text
+
+
+def test_of_several_clusters_without_a_first_one_must_be_chosen(login):
+    answer(login, SAYS | {"sacctmgr": "cm4\ninter\n"})
+    (login.folder / "sinfo-code").write_text("1")
+    with pytest.raises(BackendError, match="SLURM_CLUSTERS=cm4 hpctrain site new cm4"):
+        draft("mine", {})
+
+
+def test_no_array_is_wider_than_a_routing_queue_of_pbs_hands_on(login):
+    queues = {
+        "prod": {"queue_type": "Route", "route_destinations": "small,large"},
+        "small": {"queue_type": "Execution", "max_queued": "[u:PBS_GENERIC=10]"},
+        "large": {"max_queued": "[u:PBS_GENERIC=20],[o:PBS_ALL=5]"},
+        "debug": {"max_queued": "[u:PBS_GENERIC=1]"},
+    }
+    answer(login, {"qstat": json.dumps({"Queue": queues})})
+    assert "\nat_once = 10\n" in draft("mine", {})

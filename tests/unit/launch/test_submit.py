@@ -1,0 +1,480 @@
+"""`hpctrain submit` as a command: options, profiles, the kept script, what sbatch answers."""
+
+from __future__ import annotations
+
+import json
+import os
+import pkgutil
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from job_fakes import Fakes
+
+from hpctrain.cli.main import run_command_line
+from hpctrain.config.loader import load
+from hpctrain.data.dataset_registry import PUBLISHED
+from hpctrain.errors import ConfigError
+from hpctrain.launch import hybrid_container_mpi
+from hpctrain.launch.site_profile import Site, known_sites, load_site
+
+ROOT = Path(__file__).resolve().parents[3]
+CONFIG = str(ROOT / "configs" / "digits.toml")
+SLURM = ("--scheduler", "slurm")
+
+
+@pytest.fixture
+def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
+    """Stand-ins on PATH, and an empty working folder."""
+    made = Fakes(tmp_path / "fakes")
+    made.add("sbatch")
+    (made.folder / "sbatch-says").write_text("41;wide\n")
+    for name, value in made.variables(HOME=tmp_path / "home").items():
+        monkeypatch.setenv(name, value)
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    return made
+
+
+@pytest.fixture
+def submit(fakes, monkeypatch, capsys):
+    """Run `hpctrain submit ...`: exit code, stdout, stderr."""
+
+    def run(*words: str) -> tuple[int, str, str]:
+        monkeypatch.setattr(sys, "argv", ["hpctrain", "submit", *words])
+        monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+        code = run_command_line(["submit", *words])
+        return code, *capsys.readouterr()
+
+    return run
+
+
+def files() -> list[str]:
+    return sorted(str(path) for path in Path().rglob("*") if path.is_file())
+
+
+def test_the_script_is_kept_and_submitted(submit, fakes):
+    code, out, err = submit(CONFIG, *SLURM, "--nodes", "4", "--time", "4h")
+    assert (code, err) == (0, "")
+    assert fakes.words("sbatch") == ["--parsable", "runs/digits.job/job-001.sh"]
+    assert "41 (slurm, cluster wide)" in out
+    assert "runs/digits:" in out
+    text = Path("runs/digits.job/job-001.sh").read_text()
+    assert f"hpctrain submit {CONFIG} --scheduler slurm --nodes 4 --time 4h\n" in text
+    assert "#SBATCH --time=04:00:00\n" in text
+
+
+def test_a_job_for_more_nodes_than_there_are_is_named_at_once(submit, fakes):
+    says = 'case "$*" in *%D*) echo 9 all ;; *--jobs=41*) echo "41 41 PENDING, x, {}" ;; esac'
+    fakes.add("squeue", "#!/bin/bash\n" + says.format("PartitionConfig"))
+    fakes.add("sinfo", "#!/bin/bash\necho 2")
+    _, _, err = submit(CONFIG, *SLURM, "--nodes", "9")
+    assert "waits for ever: it asks for 9 nodes, and the partition has 2: cancel it, and ask" in err
+    fakes.add("squeue", "#!/bin/bash\n" + says.format("Priority"))
+    assert submit(CONFIG, *SLURM)[2] == ""
+
+
+@pytest.mark.parametrize(
+    ("words", "mode"),
+    [
+        ([CONFIG], 0o644),
+        ([CONFIG, "--env", "TOKEN=made-up"], 0o600),
+        (["--", "python", "train.py", "--token", "made-up"], 0o600),
+    ],
+)
+def test_a_script_that_may_hold_a_password_is_its_owners(words, mode, submit):
+    before = os.umask(0o022)
+    try:
+        for _ in range(2):
+            submit(*SLURM, "--name", "job", *words)
+            (script,) = Path("runs/job.job").glob("*.sh")
+            assert script.stat().st_mode & 0o777 == mode
+            script.chmod(0o644)  # as an earlier release left it
+    finally:
+        os.umask(before)
+
+
+def test_a_job_that_submits_another_keeps_its_own_variables(submit, fakes, monkeypatch):
+    """Else srun would take them for options of the new one."""
+    fakes.add("sbatch", '#!/bin/bash\nenv | grep ^SLURM_ >"$FAKE/seen"\necho 42\n')
+    for name in ("SLURM_MEM_PER_CPU", "SLURM_CPU_BIND", "SLURM_CONF", "SLURM_CLUSTERS"):
+        monkeypatch.setenv(name, "1")
+    assert submit(CONFIG, *SLURM)[0] == 0
+    assert sorted((fakes.folder / "seen").read_text().split()) == [
+        "SLURM_CLUSTERS=1",
+        "SLURM_CONF=1",
+    ]
+
+
+def test_the_job_runs_the_hpctrain_that_wrote_it(submit, fakes):
+    submit(CONFIG, *SLURM)
+    text = Path("runs/digits.job/job-001.sh").read_text()
+    assert f'export PATH={Path(sys.executable).parent}:"$PATH"' in text
+
+
+@pytest.mark.parametrize(
+    ("given", "written"),
+    [
+        ("30m", "00:30:00"), ("1.5h", "01:30:00"), ("2d", "2-00:00:00"), ("90:00", "01:30:00"),
+        ("4:00:00", "04:00:00"), ("36:0:0", "1-12:00:00"), ("1-12", "1-12:00:00"),
+        ("1-12:30", "1-12:30:00"), ("1-12:30:15", "1-12:30:15"), (" 0:90:00 ", "01:30:00"),
+    ],
+)  # fmt: skip
+def test_time_limits_as_slurm_and_pbs_write_them(given, written, submit):
+    assert submit(CONFIG, *SLURM, "--time", given)[0] == 0
+    assert f"#SBATCH --time={written}\n" in Path("runs/digits.job/job-001.sh").read_text()
+
+
+def test_an_edited_script_stays_as_it_is(submit):
+    submit(CONFIG, *SLURM)
+    first = Path("runs/digits.job/job-001.sh")
+    submit(CONFIG, *SLURM)
+    kept = "runs/digits.job/config-001.toml"
+    assert files() == [kept, str(first)], "the same script is not written twice"
+    first.write_text(edited := first.read_text() + "# mine\n")
+    submit(CONFIG, *SLURM)
+    assert files() == [kept, str(first), "runs/digits.job/job-002.sh"]
+    assert first.read_text() == edited
+
+
+def test_a_job_trains_what_was_submitted(submit, fakes):
+    """Its file, and those that this one is based on, may change while it waits."""
+    Path("my.toml").write_text('base = "common.toml"\n[train]\nsteps = 3\n')
+    for lr in (0.1, 0.003):
+        Path("common.toml").write_text(f'base = "{CONFIG}"\n[lr]\nbase = {lr}\n')
+        assert submit("my.toml", *SLURM)[0] == 0
+    for number, lr in ((1, 0.1), (2, 0.003)):
+        kept = f"runs/my.job/config-00{number}.toml"
+        assert f"\ntrain+=({kept})\n" in Path(f"runs/my.job/job-00{number}.sh").read_text()
+        run = load(kept).run
+        assert (run.name, run.train.steps, run.lr.base) == ("my", 3, lr)
+
+
+def test_sbatch_s_own_letters_are_understood(submit):
+    letters = "-N 2 -t 4h -p gpu -A proj -J nam -c 4"
+    code, script, _ = submit(CONFIG, *SLURM, *letters.split(), "--dry-run")
+    assert code == 0
+    for line in ("nodes=2", "time=04:00:00", "partition=gpu", "account=proj", "job-name=nam"):
+        assert f"#SBATCH --{line}\n" in script
+    assert "#SBATCH --cpus-per-task=4\n" in script
+
+
+def test_a_run_that_is_continued_keeps_its_configuration(submit):
+    Path("runs/big").mkdir(parents=True)
+    Path("runs/big/config.toml").write_text(f'base = "{CONFIG}"\n[model]\nkind = "mlp"\n')
+    assert submit(*SLURM, "--out", "runs/big", "--set", "model.widths=[4]")[0] == 0
+    script = Path("runs/big.job/job-001.sh").read_text()
+    assert "# Trains runs/big on 1 x 1 ranks" in script
+    assert "\ntrain=(hpctrain train)\ntrain+=(--set='model.widths=[4]')\n" in script
+
+
+def test_the_run_folder_names_the_job(submit):
+    submit(CONFIG, *SLURM, "--out", "elsewhere/trial-7")
+    assert files() == ["runs/trial-7.job/config-001.toml", "runs/trial-7.job/job-001.sh"]
+    code, _, err = submit(CONFIG, *SLURM, "--out", "elsewhere/my trial")
+    assert (code, err) == (0, "")
+    assert Path("runs/digits.job/job-001.sh").exists(), "no name for a job: the configuration's"
+
+
+@pytest.mark.parametrize(
+    ("words", "name"),
+    [
+        (("01.toml",), "run-01"),
+        (("--", "python", "-m", "pkg.train", "-m", "x"), "pkg.train"),
+        (("--", "python", "-u", "src/fit.py", "-m", "x"), "fit"),
+    ],
+)
+def test_every_job_has_a_name(words, name, submit):
+    Path("01.toml").write_text(f'base = "{CONFIG}"')
+    assert submit(*SLURM, *words)[0] == 0
+    assert Path(f"runs/{name}.job/job-001.sh").exists()
+
+
+def test_one_core_beside_a_gpu_is_remarked_on(submit):
+    for words, remarked in [("", True), ("--cpus-per-rank 8", False)]:
+        code, _, err = submit(CONFIG, *SLURM, "--gpus-per-node", "4", *words.split(), "--dry-run")
+        assert (code, "--cpus-per-rank 8 asks for more" in err) == (0, remarked)
+
+
+def test_a_dry_run_prints_the_script_and_writes_nothing(submit, fakes):
+    (fakes.folder / "sbatch-says").write_text("sbatch: Job 7 to start at noon\n")
+    code, out, err = submit(CONFIG, *SLURM, "--dry-run")
+    assert code == 0
+    assert out.startswith("#!/bin/bash\n")
+    assert "--dry-run" not in out
+    assert err == "hpctrain: sbatch: Job 7 to start at noon\n"
+    assert fakes.words("sbatch") == ["--test-only"]
+    (fakes.folder / "sbatch-code").write_text("1")
+    code, out, err = submit(CONFIG, *SLURM, "--dry-run")
+    assert code == 69
+    assert out.startswith("#!/bin/bash\n")
+    assert "sbatch --test-only ended with 1: sbatch: Job 7" in err
+    (fakes.bin / "sbatch").unlink()
+    assert submit(CONFIG, *SLURM, "--dry-run")[0] == 0
+    assert files() == []
+
+
+@pytest.mark.parametrize(
+    "behaviour",
+    [
+        "echo 'sbatch: fatal: Could not establish a configuration source' >&2; exit 1",
+        "echo 'allocation failure: Unable to contact slurm controller (connect failure)'; exit 1",
+        "exec sleep 60",
+    ],
+)
+def test_a_dry_run_succeeds_with_a_warning_where_slurm_does_not_answer(
+    submit, fakes, monkeypatch, behaviour
+):
+    monkeypatch.setattr("hpctrain.runs.schedulers.slurm._TEST_LIMIT_S", 1.0)
+    fakes.add("sbatch", f"#!/bin/bash\n{behaviour}\n")
+    code, out, err = submit(CONFIG, *SLURM, "--dry-run")
+    assert code == 0
+    assert out.startswith("#!/bin/bash\n")
+    assert "warning: SLURM did not answer, so it has not checked this script" in err
+
+
+@pytest.mark.parametrize("dry_run", [[], ["--dry-run"]])
+def test_what_would_go_wrong_after_the_queue_is_said_before(submit, monkeypatch, dry_run):
+    monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
+    full = (str(ROOT / "configs" / "full.toml"), *SLURM, *dry_run)
+    code, _, err = submit(*full, "--nodes=4", "--ranks-per-node=2", "--seeds=1-3")
+    assert (code, err.count("warning"), err.count("hpctrain data fashion-mnist")) == (0, 1, 1)
+    Path("elsewhere/fashion-mnist").mkdir(parents=True)
+    for file in PUBLISHED["fashion-mnist"].files:
+        Path("elsewhere", file.path).touch()
+    full += ("--env=HPCTRAIN_DATA=elsewhere",)
+    assert "warning" not in submit(*full, "--nodes=4", "--ranks-per-node=2")[2]
+    assert "warning: one rank per node" in submit(*full, "--nodes=4")[2]
+    assert submit(*full, "--nodes=999999", "--ranks-per-node=999999")[0] == 0
+    on_cpu = ("--nodes=4", "--gpus-per-node=2", "--set=train.device=cpu")
+    assert 'warning: the job asks for GPUs, but train.device = "cpu"' in submit(*full, *on_cpu)[2]
+
+
+def test_what_sbatch_says_is_passed_on(submit, fakes):
+    (fakes.folder / "sbatch-code").write_text("1")
+    (fakes.folder / "sbatch-says").write_text("sbatch: error: invalid partition\n")
+    code, _, err = submit(CONFIG, *SLURM, "--partition", "gpu")
+    assert code == 69
+    assert "invalid partition" in err
+    assert "runs/digits.job/job-001.sh" in err
+
+
+def test_a_slow_sbatch_may_have_submitted_all_the_same(submit, fakes, monkeypatch):
+    limit_s = "hpctrain.runs.schedulers.commands._SUBMIT_LIMIT_S"
+    assert pkgutil.resolve_name(limit_s) > 120, "sbatch itself tries again for so long"
+    monkeypatch.setattr(limit_s, 0.2)
+    fakes.add("sbatch", "#!/bin/bash\nexec sleep 60\n")
+    code, _, err = submit(CONFIG, *SLURM)
+    assert code == 69
+    assert "Look into the queue before you try again" in err
+
+
+def test_a_scheduler_that_is_not_here_is_named(submit, monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path / "nothing"))
+    code, _, err = submit(CONFIG, "--scheduler", "pbs")
+    assert code == 69
+    assert "qsub is not on PATH: submit on a login node" in err
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "message"),
+    [
+        ((), 2, "--scheduler slurm or pbs"),
+        (("--scheduler", "lsf"), 2, "slurm or pbs"),
+        (("--scheduler", "pbs", "--site", "generic-slurm"), 2, "is one of slurm"),
+        ((*SLURM, "--launcher", "mpiexec"), 2, 'belongs to scheduler = "pbs"'),
+        ((*SLURM, "--launcher", "prun"), 2, "--launcher prun"),
+        ((*SLURM, "--site", "generic-slrum"), 78, 'did you mean "generic-slurm"'),
+        ((*SLURM, "--time", "soon"), 2, "--time soon"),
+        ((*SLURM, "--time", "120"), 2, "write 120m or 120s"),
+        ((*SLURM, "--time", "9" * 400 + "h"), 2, "no time limit"),
+        ((*SLURM, "--time", "9" * 5000 + ":00"), 2, "no time limit"),
+        ((*SLURM, "--time", "9" * 9 + "h"), 2, "between 1 minute and 366 days"),
+        ((*SLURM, "--signal-lead", "9" * 400), 2, "is not a duration"),
+        ((*SLURM, "--mem", "64"), 2, "--mem 64: write 64G or 64M"),
+        ((*SLURM, "--seeds", "1,x"), 2, "--seeds 1,x"),
+        ((*SLURM, "--seeds", "1,2", "--grid", "seed=3,4"), 2, "give one of the two"),
+        ((*SLURM, "--"), 2, "give the program after --"),
+        ((*SLURM, "--ddp"), 2, "give it after --"),
+        ((*SLURM, "--seeds", "0-4000000000"), 2, "at most 1000"),
+        ((*SLURM, "--env", "X"), 2, "NAME=VALUE"),
+        ((*SLURM, "--name", "a b"), 2, "--name 'a b'"),
+        ((*SLURM, "--directive", "x"), 2, "starts with '-'"),
+        (("--scheduler", "pbs", "--after-stop", "requeue"), 2, "pbs knows chain, exit"),
+        ((*SLURM, "--set", "lr.bsae=1"), 78, "lr.bsae"),
+        ((*SLURM, "--set", "lr.bsae=1", "--name", "x"), 78, "lr.bsae"),
+        ((*SLURM, "--set", "lr.bsae=1", "--out", "runs/x"), 78, "lr.bsae"),
+        ((*SLURM, "--nodes", "0"), 2, "--nodes"),
+    ],
+)
+def test_a_mistake_submits_nothing(words, code, message, submit, fakes):
+    found, _, err = submit(CONFIG, *words)
+    assert (found, message in err) == (code, True), err
+    assert files() == []
+    assert fakes.words("sbatch") == []
+
+
+def test_an_image_of_another_mpi_is_refused(submit, fakes):
+    Path("x.sif").touch()
+    fakes.add("apptainer")
+    (fakes.folder / "apptainer-says").write_text(
+        '{"data": {"attributes": {"labels": {"org.hpctrain.mpi": "mpich"}}}}'
+    )
+    code, _, err = submit(CONFIG, *SLURM, "--container", "x.sif")
+    assert (code, fakes.words("sbatch")) == (69, [])
+    assert "mpich" in err
+    code, _, err = submit(CONFIG, *SLURM, "--container", "not-here.sif")
+    assert code == 0
+    assert "not-here.sif is not checked: no such file here" in err
+
+
+def test_a_container_shows_what_profile_and_grid_name(submit, tmp_path, monkeypatch):
+    monkeypatch.setattr(hybrid_container_mpi, "ALWAYS_BOUND", ())
+    a, b, c = folders = [tmp_path / name for name in "abc"]
+    for folder in folders:
+        folder.mkdir()
+    Path("mine.toml").write_text(f'scheduler = "slurm"\nenvironment = {{HPCTRAIN_DATA = "{a}"}}\n')
+    data = '[data]\nkind = "images"\ntrain = "x"\nstage = "$TMPDIR"\n'
+    Path("my.toml").write_text(f'base = "{CONFIG}"\n{data}')
+    words = ("--site", "mine.toml", "--container", "x.sif", "--grid", f"data.root={b},{c}")
+    _, out, _ = submit("my.toml", *words, "--dry-run")
+    assert {'"${TMPDIR:-/tmp}"', str(a), str(b), str(c)} <= set(re.findall(r"--bind ([^ )]+)", out))
+
+
+def test_a_profile_with_a_set_up_brings_its_own_hpctrain(submit, tmp_path, monkeypatch):
+    monkeypatch.setenv("HPCTRAIN_SITES", str(tmp_path / "sites"))
+    (tmp_path / "sites").mkdir()
+    (tmp_path / "sites" / "mine.toml").write_text(
+        'scheduler = "slurm"\nlauncher = "srun"\nmodules = ["gcc 12", "mpi"]\n'
+        'setup = [". /opt/train/bin/activate"]\ndirectives = ["--constraint=x"]\n'
+        '[environment]\nFI_PROVIDER = "$HOME is not expanded"\n'
+    )
+    _, out, _ = submit(CONFIG, "--site", "mine", "--dry-run", "--directive=--mem=0")
+    assert "export PATH=" not in out
+    assert "module load 'gcc 12' mpi\n. /opt/train/bin/activate\n" in out
+    assert "export FI_PROVIDER='$HOME is not expanded'\nset -u\n" in out
+    assert "#SBATCH --constraint=x\n#SBATCH --mem=0\n\n" in out
+
+
+def test_profiles_are_looked_for_in_three_places(tmp_path):
+    own, home = tmp_path / "own", tmp_path / "home"
+    folder = home / ".config" / "hpctrain" / "sites"
+    for place in (own, folder):
+        place.mkdir(parents=True)
+        (place / "both.toml").write_text(f'scheduler = "pbs"\ntitle = "{place.name}"\n')
+    (folder / "generic-pbs.toml").write_text('scheduler = "pbs"\ntitle = "mine"\n')
+    environment = {"HPCTRAIN_SITES": str(own), "HOME": str(home)}
+    assert load_site("both", environment).title == "own"
+    assert load_site("both", {"HOME": str(home)}).title == "sites"
+    assert load_site("generic-pbs", environment).title == "mine"
+    assert load_site(str(own / "both.toml"), {}).title == "own"
+    assert {"generic-slurm", "generic-pbs", "slingshot-slurm", "pals-pbs"} <= set(known_sites({}))
+
+
+@pytest.mark.parametrize("name", sorted(known_sites({})))
+def test_the_shipped_profiles_are_good(name):
+    assert isinstance(load_site(name, {}), Site)
+    notes = re.findall(r"^# (.+)", known_sites({})[name].read_text(), re.MULTILINE)
+    (source,) = re.findall(r"Source: .+?20\d\d-\d\d-\d\d", " ".join(notes))
+    assert len(source) < 250
+    assert len([note for note in notes if note.startswith("Not tried: ")]) == 1
+
+
+def test_sums_between_gpus_take_the_site_s_own_network():
+    """RCCL goes over TCP unless it finds a plugin."""
+    assert "rccl-net-plugin" in load_site("frontier", {}).modules
+    lumi = load_site("lumi-g", {})
+    assert "aws-ofi-rccl" in lumi.modules
+    assert "$EBROOTAWSMINOFIMINRCCL/lib:" in lumi.container_setup[-1]
+
+
+def test_at_juelich_ranks_find_each_other_by_parastation(submit):
+    _, out, _ = submit(CONFIG, "--site", "juelich", "--gpus-per-node", "4", "--dry-run")
+    assert "launch=(srun --mpi=pspmix " in out
+    assert "#SBATCH --gres=gpu:4\n" in out
+
+
+def test_no_array_at_polaris_is_wider_than_its_queue_takes(submit):
+    _, out, _ = submit(CONFIG, "--site", "polaris", "--seeds", "1-20", "--dry-run")
+    assert "#PBS -J 0-19%10\n" in out
+
+
+CRAYS = ("archer2", "frontier", "lumi-g", "pals-pbs", "polaris", "slingshot-slurm")
+
+
+@pytest.mark.parametrize("name", CRAYS)
+def test_a_container_on_a_cray_finds_the_host_s_mpi(name, submit):
+    """Else each rank is a run of its own: Cray's launchers start no other MPICH."""
+    _, without, _ = submit(CONFIG, "--site", name, "--dry-run")
+    _, inside, _ = submit(CONFIG, "--site", name, "--container", "/x.sif", "--dry-run")
+    setup = load_site(name, {}).container_setup
+    assert setup[0] not in without
+    assert "\n".join(setup) in inside[: inside.index("set -u\n")]
+    assert "LD_LIBRARY_PATH=" in setup[-1] or setup[-1].startswith("module load")
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("", "scheduler is missing"),
+        ('scheduler = "slurm"\nluancher = "srun"', 'did you mean "launcher"'),
+        ('scheduler = "slurm"\nlauncher = "mpiexec"', 'belongs to scheduler = "pbs"'),
+        ('scheduler = "pbs"\nlauncher = "mpiexec"', "(Cray PALS)"),
+        ('scheduler = "pbs"\n[environment]\n"A;B" = "x"', "A;B"),
+        ('scheduler = "pbs"\ndirectives = ["-l x\\ny"]', "one line"),
+        ('scheduler = "pbs"\nchunk = ["a b"]', "chunk"),
+        ('title = "a b"\nscheduler = "pbs"', "one line"),
+        ("scheduler = ", "not valid TOML"),
+    ],
+)
+def test_a_mistake_in_a_profile_names_file_and_key(text, message, tmp_path):
+    path = tmp_path / "mine.toml"
+    path.write_text(text)
+    with pytest.raises(ConfigError) as caught:
+        load_site(str(path))
+    assert str(caught.value).startswith(str(path))
+    assert message in str(caught.value)
+    with pytest.raises(ConfigError, match="no such file"):
+        load_site(str(tmp_path / "none.toml"))
+
+
+def test_a_profile_as_people_save_it(tmp_path):
+    title = "Universität X, any cluster 👩‍🔬"
+    path = tmp_path / "MINE.TOML"
+    path.write_text(f'title = "{title}"\r\nscheduler = "slurm"\r\n', "utf-8-sig")
+    assert load_site(str(path)).title == title
+    path.write_text('scheduler = "slurm"\n', "utf-8")
+    with pytest.raises(ConfigError, match="Line 1 has a no-break space"):
+        load_site(str(path))
+
+
+def test_every_key_of_a_profile_is_documented():
+    text = (ROOT / "docs" / "jobs.md").read_text()
+    assert [key for key in Site.model_fields if f"`{key}`" not in text] == []
+
+
+def test_help_is_printed_without_loading_torch_or_mpi():
+    code = (
+        "import sys\nfrom hpctrain.cli.main import run_command_line\n"
+        "try:\n    run_command_line(['submit', '--help'])\nexcept SystemExit:\n    pass\n"
+        "assert not {'torch', 'mpi4py', 'horovod', 'numpy'} & set(sys.modules)\n"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "--gpus-per-node" in done.stdout
+
+
+def test_what_is_left_of_a_budget_is_said(submit):
+    told = {"job": "7", "nodes": 5, "began_s": 0.0, "seen_s": 7200.0, "format": 1}
+    claim = Path("runs/digits/claims/00000001")
+    claim.mkdir(parents=True)
+    (claim / "node_hours.json").write_text(json.dumps(told))
+    words = (CONFIG, *SLURM, "--nodes", "4", "--spare", "1", "--set", "lr.schedule=wsd", "--set")
+    _, script, err = submit("--dry-run", *words, "train.budget=200 node-hours")
+    assert "10 node-hours are used and 190 node-hours left, 38 h on 5 nodes" in err
+    assert 'export HPCTRAIN_ALLOCATION="$SLURM_JOB_ID $SLURM_JOB_NUM_NODES $((' in script
+    assert submit(*words, "train.steps=3")[2] == ""

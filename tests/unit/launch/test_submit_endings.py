@@ -1,0 +1,250 @@
+"""What a job script makes of a run's end, and how it asks for the continuation."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Literal
+
+import pytest
+from job_fakes import Fakes
+
+from hpctrain.launch.job_spec import Job
+from hpctrain.launch.site_profile import Site
+from hpctrain.launch.submit import render
+from hpctrain.runs.lock.lease import Pace, take
+from hpctrain.runs.run_folder import RunFolder
+
+SLURM = Site(scheduler="slurm", launcher="srun")
+JOB = Job(
+    name="run",
+    out="runs/run",
+    folder="runs/run.job",
+    script="runs/run.job/job-001.sh",
+    limit_s=3600,
+    after_stop="requeue",
+)
+
+
+class Runs(Fakes):
+    """A folder where job scripts run, and what hpctrain writes about a run."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__(folder / "fakes")
+        (folder / "runs" / "run.job").mkdir(parents=True)
+        self.here = folder
+        self._monkeypatch = monkeypatch
+        for name in ("scontrol", "sbatch"):
+            self.add(name)
+
+    def writes(
+        self, name: str, state: Literal["stopped", "complete", "failed"], code: int, job: str = "7"
+    ) -> None:
+        """Keep the status.json of a run that ended so, for the step `says:NAME:...`."""
+        folder = self.folder / f"{name}-run"
+        folder.mkdir(exist_ok=True)
+        self._monkeypatch.setenv("SLURM_JOB_ID", job)
+        RunFolder(folder).end(state, 10, 320, 1.0, code)
+        (folder / "status.json").rename(self.folder / name)
+
+    def run_script(self, job: Job = JOB, **variables: object) -> tuple[int, str]:
+        """Exit code and output; the scheduler is asked again at once."""
+        return self.run(quick(render(job, SLURM)), self.here, **variables)
+
+
+@pytest.fixture
+def runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Runs:
+    return Runs(tmp_path, monkeypatch)
+
+
+def quick(script: str) -> str:
+    assert script.count("sleep 10\n") == script.count("sleep 12\n") == 1
+    return script.replace("sleep 10\n", "sleep 0.1\n").replace("sleep 12\n", "sleep 0.5\n")
+
+
+@pytest.mark.parametrize("launcher", [137, 139, 143, 1, 0])
+def test_a_launcher_that_hides_the_code_or_crashes_is_not_believed(launcher, runs):
+    """PALS and srun with pmi2 hide it, Open MPI's mpirun may crash after the ranks have left."""
+    runs.writes("stopped", "stopped", 75)
+    runs.plan(*[f"says:stopped:{launcher}"] * 4)
+    for start in range(4):
+        runs.writes("stopped", "stopped", 75)
+        code, said = runs.run_script(SLURM_RESTART_COUNT=start)
+        assert code == 75, "a good end never counts as a failure"
+        assert f"the launcher ended with {launcher}, the run with 75" in said
+    assert runs.words("scontrol") == ["requeue", "7"] * 4
+
+
+@pytest.mark.parametrize(("after_s", "waits"), [(0, 30), (3590, 2)])
+def test_a_launcher_that_stays_when_the_ranks_have_left_holds_no_job(runs, after_s, waits):
+    """Nor does the time limit cut the job off before it has asked for the next one."""
+    runs.writes("stopped", "stopped", 75)
+    runs.add("sleep", '#!/bin/bash\necho "$*" >>"$FAKE/slept"\nexec /bin/sleep 0.05\n')
+    says = 'mkdir -p runs/run && cp "$FAKE/stopped" runs/run/status.json'
+    runs.add("srun", f"#!/bin/bash\n{says}\nexec /bin/sleep 60\n")
+    script = render(JOB, SLURM).replace("SECONDS=0 ", f"SECONDS={after_s} ")
+    assert runs.run(script, runs.here)[0] == 75
+    assert runs.words("scontrol") == ["requeue", "7"]
+    slept = (runs.folder / "slept").read_text().split()
+    assert waits <= slept.count("3") <= waits + 5, "and what it takes to write status.json"
+
+
+@pytest.mark.parametrize(
+    ("state", "code", "launcher", "mpi"),
+    [
+        ("complete", 0, 137, "pmix"),
+        ("failed", 65, 137, "pmix"),
+        ("failed", 70, 70, "pmix"),
+        ("failed", 70, 137, "pmi2"),  # which returns 137 after every abort
+    ],
+)
+def test_an_end_for_good_is_not_tried_again(state, code, launcher, mpi, runs):
+    runs.writes("ended", state, code)
+    runs.plan(f"says:ended:{launcher}")
+    script = render(JOB, Site(scheduler="slurm", launcher="srun", srun_mpi=mpi))
+    assert runs.run(quick(script), runs.here)[0] == code
+    assert runs.words("scontrol") == []
+
+
+@pytest.mark.parametrize(
+    ("code", "launcher", "site"),
+    [
+        (71, 137, {"launcher": "srun"}),
+        (71, 71, {"launcher": "srun"}),
+        (70, 137, {"launcher": "srun"}),
+        (70, 137, {"launcher": "mpirun"}),
+        (70, 139, {"launcher": "srun", "srun_mpi": "pmi2"}),
+    ],
+)
+def test_a_run_that_has_lost_a_process_is_tried_again(code, launcher, site, runs):
+    """Also where a surviving rank took the death of another one for an error of its own."""
+    runs.writes("ended", "failed", code)
+    runs.plan(f"says:ended:{launcher}")
+    script = render(JOB, Site(scheduler="slurm", **site))
+    assert runs.run(quick(script), runs.here)[0] == (71 if code == 71 else launcher)
+    assert runs.words("scontrol") == ["requeue", "7"]
+
+
+def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
+    runs.writes("mine", "stopped", 75)
+    runs.writes("other", "complete", 0, job="8")
+    runs.plan("says:mine:75", "kill", "says:other:139")
+    assert runs.run_script()[0] == 75
+    assert runs.run_script(SLURM_RESTART_COUNT=1)[0] == 137
+    assert runs.run_script(SLURM_RESTART_COUNT=2)[0] == 139
+
+
+def test_a_run_that_was_cut_off_has_not_ended_well(runs, monkeypatch):
+    """It says "running", and the launcher 0."""
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    RunFolder(runs.folder).running(10, 320, 1.0)
+    runs.plan("says:status.json:0")
+    assert runs.run_script()[0] == 1
+    assert runs.words("scontrol") == ["requeue", "7"]
+
+
+@pytest.mark.parametrize(
+    ("lives", "job", "again"), [(True, "8", 0), (False, "8", 1), (True, "7", 1)]
+)
+def test_a_second_job_on_a_run_does_not_come_back(lives, job, again, runs):
+    """Its start failed, or the launcher hid that it was refused: it would train when the first job
+    has ended, also where a person ended that."""
+    pace = Pace(beat_s=0.1 if lives else 1000.0)
+    claim = take(runs.here / "runs" / "run", print, pace=pace, environment={"SLURM_JOB_ID": job})
+    runs.plan("kill")
+    code, said = runs.run_script()
+    claim.release()
+    assert code == 137
+    assert runs.words("scontrol") == ["requeue", "7"] * again
+    assert ("another job trains runs/run, so this one ends for good" in said) == (not again)
+
+
+def test_after_a_stop_and_a_new_submit_one_job_is_in_the_queue(runs):
+    """The new job waits for the run, and removes the STOP file as soon as the old one has left."""
+    run = runs.here / "runs" / "run"
+    claim = take(run, print, pace=Pace(beat_s=0.1), environment={"SLURM_JOB_ID": "8"})
+    runs.plan(75)
+    code, said = runs.run_script()
+    claim.release()
+    assert (code, runs.words("scontrol")) == (75, [])
+    assert "another job trains runs/run, so this one ends for good" in said
+
+
+def test_failures_are_counted_only_while_nothing_is_saved(runs):
+    runs.plan(*["kill"] * 6)
+    codes = []
+    for start in range(6):
+        if start in (1, 3):
+            step = runs.here / f"runs/run/checkpoints/step-0000000{start}"
+            step.mkdir()
+            later = time.time() + 60 * start
+            os.utime(step, (later, later))
+        codes.append(runs.run_script(SLURM_RESTART_COUNT=start)[0])
+        failures = runs.here / "runs/run.job/job-001.failures"
+        os.utime(failures, (time.time() + 60 * start + 30,) * 2)
+    assert codes == [137] * 6
+    # Counted as 1, 1 2, 1 2 3: the last one ends the run.
+    assert runs.words("scontrol") == ["requeue", "7"] * 5
+
+
+def test_jobs_of_one_name_count_their_own_failures(runs):
+    """As those of --out a/run and --out b/run, whose scripts lie in one folder."""
+    counts = [runs.here / f"runs/run.job/job-00{number}.failures" for number in (1, 2)]
+    counts[1].write_text("2\n")
+    runs.plan("kill")
+    assert runs.run_script()[0] == 137
+    assert [count.read_text() for count in counts] == ["1\n", "2\n"]
+
+
+def test_a_requeued_job_gives_its_run_a_step_of_another_number(runs):
+    """SLURM 22.05: a node that crashed keeps the PMIx socket of step 0, and refuses the next."""
+    runs.plan(0)
+    runs.run_script(SLURM_RESTART_COUNT=2)
+    steps = (runs.folder / "launches").read_text().splitlines()
+    assert [step.split()[-1] for step in steps[:-1]] == ["true", "true"]
+    assert "hpctrain train" in steps[-1]
+
+
+BUSY = """#!/bin/bash
+echo "${0##*/}" >>"$FAKE/asked"
+[ "$(wc -l <"$FAKE/asked")" -ge 3 ] || { echo "Unable to contact slurm controller"; exit 1; }
+printf '%s\\0' "$@" >"$FAKE/${0##*/}"
+"""
+
+
+@pytest.mark.parametrize("after_stop", ["requeue", "chain"])
+def test_a_busy_scheduler_is_asked_again(after_stop, runs):
+    name = {"requeue": "scontrol", "chain": "sbatch"}[after_stop]
+    runs.add(name, BUSY)
+    runs.plan(75)
+    code, said = runs.run_script(replace(JOB, after_stop=after_stop))
+    assert (code, said.count("Unable to contact")) == (75, 2)
+    assert runs.words(name)[-1] == {"requeue": "7", "chain": JOB.script}[after_stop]
+    assert "no continuation" not in said
+
+
+def test_a_scheduler_that_never_answers_is_reported(runs):
+    (runs.folder / "scontrol-code").write_text("1")
+    runs.plan(75)
+    code, said = runs.run_script()
+    assert code == 75
+    assert runs.words("scontrol") == ["requeue", "7"] * 30
+    assert "no continuation, scontrol failed: submit the script again to go on" in said
+
+
+def test_a_job_that_is_told_to_end_asks_no_more(runs):
+    (runs.folder / "scontrol-code").write_text("1")
+    runs.plan(75)
+    process = runs.start(quick(render(JOB, SLURM)), runs.here)
+    end = time.monotonic() + 20
+    while not runs.words("scontrol"):
+        assert time.monotonic() < end, "the scheduler was not asked"
+        time.sleep(0.01)
+    process.send_signal(signal.SIGTERM)
+    said, _ = process.communicate(timeout=30)
+    assert process.returncode == 75
+    assert "no continuation" in said
+    assert len(runs.words("scontrol")) < 2 * 30

@@ -1,0 +1,692 @@
+"""Job scripts: the rendered examples, and SLURM's scripts run by bash against stand-ins."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from golden_jobs import COMMANDS, ROOT, SHOWN, folder, rendered
+from job_fakes import COMMAND, LAUNCHER, Fakes
+
+from hpctrain.errors import UsageError
+from hpctrain.launch.job_spec import Job, Program, parse_gpus, parse_memory
+from hpctrain.launch.site_profile import Site
+from hpctrain.launch.submit import render
+
+SLURM = Site(scheduler="slurm", launcher="srun")
+JOB = Job(
+    name="run",
+    out="runs/run",
+    folder="runs/run.job",
+    script="runs/run.job/job-001.sh",
+    limit_s=3600,
+    after_stop="requeue",
+    config="my.toml",
+    ranks_per_node=2,
+    cpus_per_rank=3,
+    max_attempts=5,
+)
+CHAIN = replace(JOB, after_stop="chain")
+
+
+@pytest.fixture
+def fakes(tmp_path: Path) -> Fakes:
+    (tmp_path / "runs" / "run.job").mkdir(parents=True)
+    made = Fakes(tmp_path / "fakes")
+    made.add("scontrol")
+    made.add("sbatch")
+    return made
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_examples_are_what_submit_prints(name):
+    hint = "if the change is meant: python tests/golden_jobs.py"
+    assert (folder(name) / name).read_text() == rendered(COMMANDS[name]), hint
+
+
+def test_there_are_no_other_examples():
+    by_hand = {"minimal-slurm.sh", "minimal-pbs.sh"}
+    assert {path.name for path in (ROOT / "jobs").glob("*.sh")} == {*SHOWN, *by_hand}
+    assert {path.name for path in (ROOT / "tests/golden/jobs").iterdir()} == {*COMMANDS} - {*SHOWN}
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_examples_are_good_bash(name):
+    checks = [["bash", "-n"]] + ([["shellcheck"]] if shutil.which("shellcheck") else [])
+    for check in checks:
+        done = subprocess.run(
+            [*check, folder(name) / name], capture_output=True, text=True, check=False
+        )
+        assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+def test_a_complete_run_ends_the_chain(fakes, tmp_path):
+    fakes.plan(0)
+    code, said = fakes.run(render(JOB, SLURM), tmp_path)
+    assert code == 0, said
+    assert fakes.words("scontrol") == fakes.words("sbatch") == []
+    assert fakes.arguments() == [
+        "train", "my.toml", "--out=runs/run", "--resume=auto", f"--walltime={limit(fakes)}",
+    ]  # fmt: skip
+    assert fakes.words("launcher")[:6] == [
+        "--mpi=pmix", "--ntasks=4", "--ntasks-per-node=2", "--cpus-per-task=3",
+        "--kill-on-bad-exit=0", "--wait=30",
+    ]  # fmt: skip
+    found = fakes.environment()
+    assert found["OMP_NUM_THREADS"] == "3"
+    assert found["HPCTRAIN_CACHES"] == str(fakes.folder)
+    assert found["SLURM_CPUS_PER_TASK"] == "3"
+    assert found["SLURM_EXPORT_ENV"] == "ALL", "srun inherits --export=NONE of sbatch by it"
+    assert "SRUN_CPUS_PER_TASK" not in found
+
+
+def limit(fakes: Fakes) -> str:
+    """The deadline given to hpctrain: the time limit, less the seconds since the script began."""
+    given = fakes.arguments()[-1].removeprefix("--walltime=")
+    assert 3590 <= int(given) <= 3600
+    return given
+
+
+def test_seconds_of_another_shell_do_not_count(fakes, tmp_path):
+    fakes.plan(0)
+    fakes.run(render(JOB, SLURM), tmp_path, SECONDS=3000)
+    assert limit(fakes)
+
+
+def test_a_job_that_was_given_more_time_goes_on_without_a_lost_node(fakes, tmp_path):
+    """Its own limit has passed; where SLURM says nothing of the new one, it still signals."""
+    for name in ("squeue", "scancel"):
+        fakes.add(name)
+    (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
+    fakes.plan(0)
+    script = render(replace(JOB, spare=1), SLURM)
+    fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-2]", HPCTRAIN_SPENT_S=3700)
+    assert fakes.arguments()[-1] == "--resume=auto"
+
+
+def test_slurm_s_own_end_time_is_left_to_hpctrain(fakes, tmp_path):
+    fakes.plan(0)
+    fakes.run(render(JOB, SLURM), tmp_path, SLURM_JOB_END_TIME="1999999999")
+    assert fakes.arguments()[-1] == "--resume=auto"
+
+
+def test_after_75_the_job_is_requeued(fakes, tmp_path):
+    fakes.plan(75)
+    code, said = fakes.run(render(JOB, SLURM), tmp_path)
+    assert code == 75
+    assert fakes.words("scontrol") == ["requeue", "7"]
+    assert "attempt 1 ended with 75" in said
+
+
+def test_attempts_are_counted_over_requeues_and_chained_jobs(fakes, tmp_path):
+    fakes.plan(75, 75)
+    code, said = fakes.run(render(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=2)
+    assert (code, fakes.words("scontrol")) == (75, ["requeue", "7"])
+    assert "attempt 4" in said
+    assert "HPCTRAIN_ATTEMPT" not in fakes.environment(), "nor in what the job submits itself"
+    code, said = fakes.run(render(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=3)
+    assert (code, fakes.words("scontrol")) == (75, ["requeue", "7"]), "not a second time"
+    assert "5 attempts are over" in said
+
+
+def test_after_75_a_chain_submits_the_next_job(fakes, tmp_path):
+    fakes.plan(75)
+    code, _ = fakes.run(render(CHAIN, SLURM), tmp_path, SLURM_RESTART_COUNT=1)
+    assert code == 75
+    following = "--export=ALL,HPCTRAIN_ATTEMPT=3,HPCTRAIN_SUCCEEDS=7"
+    assert fakes.words("sbatch") == [following, JOB.script]
+    assert (fakes.folder / "sbatch-saw").read_text() == "unset unset\n"
+    assert fakes.words("scontrol") == []
+
+
+@pytest.mark.parametrize("code", [2, 65, 69, 70, 73, 78, 126, 127])
+def test_what_would_fail_again_is_not_tried_again(code, fakes, tmp_path):
+    fakes.plan(code)
+    assert fakes.run(render(JOB, SLURM), tmp_path)[0] == code
+    assert fakes.words("scontrol") == []
+
+
+def test_a_killed_rank_is_tried_again_twice_in_a_row(fakes, tmp_path):
+    script = render(JOB, SLURM)
+    fakes.plan("kill", "kill", "kill")
+    codes = [fakes.run(script, tmp_path, SLURM_RESTART_COUNT=n)[0] for n in range(3)]
+    assert codes == [137] * 3
+    assert fakes.words("scontrol") == ["requeue", "7"] * 2
+    fakes.plan("kill", 75, "kill", "kill")
+    for n in range(4):
+        fakes.run(script, tmp_path, SLURM_RESTART_COUNT=n)
+    assert fakes.words("scontrol") == ["requeue", "7"] * 6, "a clean stop begins the count anew"
+
+
+def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp_path):
+    for name in ("squeue", "scancel"):
+        fakes.add(name)
+    (fakes.folder / "scontrol-says").write_text("n1\nn2\nn10\n")
+    script = render(replace(JOB, nodes=2, spare=1), SLURM)
+    assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
+    fakes.plan("kill", 75)
+    code, said = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-2,10]", SLURM_RESTART_COUNT=1)
+    assert (code, fakes.starts) == (75, 2), said
+    assert "attempt 2 ended with 137" in said
+    assert "of n1 n2 n10 these answer: n1 n2 n10" in said
+    assert "attempt 3 ended with 75" in said
+    assert fakes.words("scontrol")[-2:] == ["requeue", "7"]
+    words = fakes.words("launcher")
+    assert "--ntasks=4" in words
+    assert words[words.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n2"]
+    seen = fakes.environment(2)
+    assert not {"HPCTRAIN_ATTEMPT", "HPCTRAIN_WELL", "HPCTRAIN_SPENT_S"} & set(seen)
+
+
+OF_AN_ARRAY = """#!/bin/bash
+case "$*" in *"-j 5_2"*) tasks=2 ;; *"-j 5"*) tasks="0 1 2" ;; esac
+for task in $tasks; do
+    case "$* $task" in *"-s "*) echo "5_$task.0" ;; *2) echo TimeLimit ;; *) echo None ;; esac
+done
+"""
+
+
+def test_a_task_that_has_the_id_of_its_array_asks_for_itself_alone(fakes, tmp_path):
+    fakes.add("squeue", OF_AN_ARRAY)
+    fakes.add("scancel")
+    (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
+    fakes.plan("kill", "wait")
+    ids = {"SLURM_JOB_ID": 5, "SLURM_ARRAY_JOB_ID": 5, "SLURM_ARRAY_TASK_ID": 2}
+    script = render(replace(JOB, seeds=(1, 2, 3), spare=1), SLURM)
+    process = fakes.start(script, tmp_path, SLURM_JOB_NODELIST="n[1-2]", **ids)
+    wait_until(fakes.folder / "training")
+    process.send_signal(signal.SIGTERM)
+    said, _ = process.communicate(timeout=30)
+    assert fakes.words("scancel") == ["--signal=KILL", "5_2.0"], said
+    assert fakes.words("scontrol")[-2:] == ["requeue", "5_2"], said
+
+
+def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes, tmp_path):
+    fakes.add(
+        "srun",
+        LAUNCHER.replace("    hpctrain)", '    bash) exec timeout 20 "$@" ;;\n    hpctrain)'),
+    )
+    fakes.add("sleep", "#!/bin/bash\nexec /bin/sleep 0.02\n")
+    names = 'case "$3" in "n[1-2]") echo n1; echo n2 ;; n2) echo n2 ;; *) kill $PPID ;; esac\n'
+    fakes.add("scontrol", COMMAND.replace("cat ", names + "cat "))
+    (fakes.folder / "squeue-says").write_text("n[1-2]\n")
+    fakes.plan(0)
+    assert (
+        fakes.run(render(replace(JOB, spare=1), SLURM), tmp_path, SLURM_JOB_NODELIST="n[1-2]")[0]
+        == 0
+    )
+    (fakes.folder / "squeue-says").write_text("n2\n")
+    until(lambda: "requeue" in fakes.words("scontrol"), "a requeue")
+    assert fakes.words("scontrol")[-3:] == ["requeue", "Incomplete", "7"]
+    steps = (fakes.folder / "launches").read_text()
+    assert "--nodelist=n2 bash -c" in steps
+    # Before SLURM 22.05 the step would keep memory and GPUs of its node from the ranks.
+    (guard,) = (line for line in steps.splitlines() if "bash -c" in line)
+    assert {"--mem=0", "--gres=none"} <= set(guard.split())
+
+
+def test_without_a_spare_node_it_goes_on_with_fewer_if_it_may(fakes, tmp_path):
+    for name in ("squeue", "scancel"):
+        fakes.add(name)
+    (fakes.folder / "scontrol-says").write_text("n1\nn2\nn3\n")
+    dead = '#!/bin/bash\ncase "$*" in *"--nodelist=n2 true") exit 1 ;; esac\n'
+    fakes.add("srun", LAUNCHER.replace("#!/bin/bash\n", dead))
+    script = render(replace(JOB, nodes=3, at_least=2), SLURM)
+    assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
+    fakes.plan("kill", 75)
+    code, said = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-3]")
+    assert (code, fakes.starts) == (75, 2), said
+    assert "of n1 n2 n3 these answer: n1 n3" in said
+    words = fakes.words("launcher")
+    assert "--ntasks=4" in words
+    assert words[words.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n3"]
+    with pytest.raises(UsageError, match="must be at most --nodes 3"):
+        replace(JOB, nodes=3, at_least=4)
+
+
+def test_what_only_slurm_has_is_refused_elsewhere():
+    for site, change in (
+        (Site(scheduler="slurm", launcher="mpirun"), {"spare": 1}),
+        (SLURM, {"spare": 1, "after_stop": "exit"}),
+        (Site(scheduler="pbs"), {"spare": 1}),
+        (Site(scheduler="pbs"), {"nodes": 3, "at_least": 2}),
+        (Site(scheduler="pbs"), {"qos": "high"}),
+        (Site(scheduler="pbs"), {"constraint": "a100"}),
+        (Site(scheduler="pbs"), {"memory": "0"}),
+    ):
+        with pytest.raises(UsageError, match="--"):
+            render(replace(CHAIN, **change), site)
+
+
+def test_memory_is_written_as_each_scheduler_reads_it():
+    for given, slurm, pbs in (
+        ("64G", "64G", "64gb"),
+        ("500M", "500M", "500mb"),
+        ("64gb", "64G", "64gb"),
+        (" 1 TiB", "1T", "1tb"),
+    ):
+        job = replace(CHAIN, memory=parse_memory(given), exclusive=True)
+        assert f"#SBATCH --mem={slurm}\n#SBATCH --exclusive\n" in render(job, SLURM)
+        script = render(job, Site(scheduler="pbs"))
+        assert f":mem={pbs}\n#PBS -l place=scatter:excl\n" in script
+
+
+def test_a_gpu_can_be_asked_for_by_its_kind():
+    kind, count = parse_gpus("a100:4")
+    job = replace(CHAIN, gpu_kind=kind, gpus_per_node=count)
+    assert "#SBATCH --gpus-per-node=a100:4\n" in render(job, SLURM)
+    older = SLURM.model_copy(update={"gpu_request": "gres"})
+    assert "#SBATCH --gres=gpu:a100:4\n" in render(job, older)
+    with pytest.raises(UsageError, match="--gpus-per-node a100:4: PBS has no such request"):
+        render(job, Site(scheduler="pbs"))
+    for wrong in ("-1", "a100", "4:a100", "a100:", ""):
+        with pytest.raises(UsageError, match="4, a100:4"):
+            parse_gpus(wrong)
+
+
+def test_an_array_can_be_kept_from_filling_the_queue():
+    """Polaris never starts one of more than 10 that wait in `prod` at a time."""
+    job = replace(CHAIN, seeds=tuple(range(20)), at_once=10)
+    assert "#SBATCH --array=0-19%10\n" in render(job, SLURM)
+    assert "#PBS -J 0-19%10\n" in render(job, Site(scheduler="pbs"))
+    assert "#PBS -J 0-19\n" in render(replace(job, at_once=20), Site(scheduler="pbs"))
+
+
+def test_max_failures_0_and_a_launch_that_never_trained_end_the_job(fakes, tmp_path):
+    fakes.plan("kill", "fresh:1")
+    assert fakes.run(render(replace(JOB, max_failures=0), SLURM), tmp_path)[0] == 137
+    shutil.rmtree(tmp_path / "runs" / "run")
+    assert fakes.run(render(JOB, SLURM), tmp_path)[0] == 1
+    assert fakes.words("scontrol") == []
+
+
+def test_a_stop_by_hand_is_for_good(fakes, tmp_path):
+    fakes.plan("stop:75", 75)
+    code, said = fakes.run(render(JOB, SLURM), tmp_path)
+    assert (code, fakes.words("scontrol")) == (75, [])
+    assert "ended by hpctrain stop" in said
+    fakes.run(render(JOB, SLURM), tmp_path)
+    assert fakes.words("scontrol") == ["requeue", "7"], "the next start removes the old request"
+
+
+def test_after_stop_exit_does_nothing(fakes, tmp_path):
+    fakes.plan(75)
+    script = render(replace(JOB, after_stop="exit"), SLURM)
+    assert fakes.run(script, tmp_path)[0] == 75
+    assert fakes.words("scontrol") == fakes.words("sbatch") == []
+    assert "#SBATCH --no-requeue" in script
+
+
+@pytest.mark.parametrize("launcher", ["srun", "mpirun"])
+def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
+    site = Site(scheduler="slurm", launcher=launcher)
+    script = render(JOB, site)
+    directive = "--signal=USR1@300" if launcher == "srun" else "--signal=B:USR1@300"
+    assert f"#SBATCH {directive}\n" in script
+    fakes.plan("wait")
+    process = fakes.start(script, tmp_path)
+    wait_until(fakes.folder / "training")
+    while process.poll() is None:  # also while it saves, and while it ends
+        process.send_signal(signal.SIGUSR1)
+        time.sleep(0.03)
+    said, _ = process.communicate(timeout=30)
+    assert process.returncode == 75, said
+    assert fakes.words("scontrol") == ["requeue", "7"]
+
+
+@pytest.mark.parametrize(
+    ("launcher", "mpi", "container"),
+    [("srun", "openmpi", "x.sif"), ("mpirun", "openmpi", "x.sif"), ("mpirun", "mpich", "")],
+)
+def test_where_usr1_would_kill_the_run_the_batch_shell_asks_by_file(
+    launcher, mpi, container, fakes, tmp_path
+):
+    """Apptainer's processes before the ranks, and Intel MPI's mpirun, do not survive the signal."""
+    site = Site(scheduler="slurm", launcher=launcher, mpi=mpi)
+    script = render(replace(JOB, container=container), site)
+    assert "#SBATCH --signal=B:USR1@300\n" in script
+    fakes.plan("file")
+    process = fakes.start(script, tmp_path)
+    wait_until(fakes.folder / "training")
+    process.send_signal(signal.SIGUSR1)
+    said, _ = process.communicate(timeout=30)
+    assert process.returncode == 75, said
+    assert fakes.words("scontrol") == ["requeue", "7"]
+
+
+def test_hpctrain_stop_ends_a_container_for_good(fakes, tmp_path):
+    fakes.plan("stop:75")
+    code, said = fakes.run(render(replace(JOB, container="x.sif"), SLURM), tmp_path)
+    assert (code, fakes.words("scontrol")) == (75, [])
+    assert "ended by hpctrain stop" in said
+
+
+def test_scancel_saves_and_does_not_requeue(fakes, tmp_path):
+    fakes.plan("wait")
+    process = fakes.start(render(JOB, SLURM), tmp_path)
+    wait_until(fakes.folder / "training")
+    process.send_signal(signal.SIGTERM)
+    said, _ = process.communicate(timeout=30)
+    assert (process.returncode, fakes.words("scontrol")) == (75, [])
+    assert "told to end" in said
+
+
+@pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
+def test_a_run_that_the_time_limit_ends_goes_on(scheduler, fakes, tmp_path):
+    """SIGTERM says both: the time is over, and somebody ended the job."""
+    fakes.plan("wait")
+    (fakes.folder / "squeue-says").write_text("TimeLimit\n")
+    fakes.add("qsub")
+    (fakes.folder / "nodes").write_text("node1\n")
+    job = replace(JOB, after_stop={"slurm": "requeue", "pbs": "chain"}[scheduler])
+    site = SLURM if scheduler == "slurm" else Site(scheduler="pbs", launcher="mpirun")
+    pbs = {"PBS_O_WORKDIR": tmp_path, "PBS_NODEFILE": fakes.folder / "nodes", "PBS_JOBID": "7"}
+    script = render(job, site).replace(f"limit_s={JOB.limit_s} ", "limit_s=1 ")
+    process = fakes.start(script, tmp_path, **pbs)
+    wait_until(fakes.folder / "training")
+    process.send_signal(signal.SIGTERM)
+    if scheduler == "pbs":  # which tells every process of the job
+        os.kill(int((fakes.folder / "pid").read_text()), signal.SIGUSR1)
+    said, _ = process.communicate(timeout=30)
+    assert process.returncode == 75, said
+    asked = fakes.words("scontrol") or fakes.words("qsub")
+    assert asked[:2] in (["requeue", "7"], ["-W", "depend=afternotok:7"]), said
+
+
+def wait_until(path: Path) -> None:
+    until(path.exists, path.name)
+
+
+def until(reached: Callable[[], bool], what: str) -> None:
+    end = time.monotonic() + 20
+    while not reached():
+        assert time.monotonic() < end, f"{what} did not come"
+        time.sleep(0.01)
+
+
+def test_cores_of_the_job_in_which_it_was_submitted_bind_nobody(fakes, tmp_path):
+    fakes.plan(0)
+    old = {"SLURM_CPU_BIND": "quiet,mask_cpu:0x1", "SLURM_CPU_BIND_LIST": "0x1"}
+    fakes.run(render(JOB, SLURM), tmp_path, **old)
+    assert not set(old) & set(fakes.environment())
+
+
+def test_each_task_of_an_array_has_its_seed_folder_and_id(fakes, tmp_path):
+    job = replace(JOB, seeds=(3, 11, 12))
+    fakes.plan(75)
+    code, _ = fakes.run(render(job, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=1)
+    assert code == 75
+    assert fakes.words("scontrol") == ["requeue", "5_1"]
+    assert fakes.arguments()[2:4] == ["--set=seed=11", "--out=runs/run-seed-11"]
+    chained = replace(job, after_stop="chain")
+    fakes.plan(75)
+    fakes.run(render(chained, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=2)
+    assert fakes.words("sbatch")[1:] == ["--array=2", JOB.script]
+    assert "#SBATCH --array=0-2\n" in render(job, SLURM)
+
+
+def test_one_seed_needs_no_array(fakes, tmp_path):
+    fakes.plan(0)
+    script = render(replace(JOB, seeds=(3,)), SLURM)
+    assert "--array" not in script
+    fakes.run(script, tmp_path)
+    assert fakes.arguments()[2:4] == ["--set=seed=3", "--out=runs/run-seed-3"]
+
+
+def test_activation_may_use_unset_variables_and_what_is_missing_is_named(fakes, tmp_path):
+    fakes.plan(0)
+    site = SLURM.model_copy(update={"setup": ['export SEEN="set-up$NOT_SET_ANYWHERE"']})
+    assert fakes.run(render(JOB, site), tmp_path)[0] == 0
+    assert fakes.environment()["SEEN"] == "set-up"
+    job = replace(JOB, program=Program(("no-such-program",)))
+    code, said = fakes.run(render(job, site), tmp_path)
+    assert (code, said) == (69, "job 7: no no-such-program on PATH after the set-up\n")
+
+
+def test_mpirun_places_ranks_and_takes_the_environment_along(fakes, tmp_path):
+    fakes.plan(0)
+    setup = ['export UCX_TLS="rc,$((1 + 1))"']
+    site = Site(scheduler="slurm", setup=setup, environment={"FABRIC": "a b"}, agent="ssh")
+    script = render(JOB, site)
+    assert '"$(command -v mpirun)"' in script, "else Open MPI's ssh does not find its daemon"
+    fakes.run(script, tmp_path, HPCTRAIN_DATA="/data")
+    words = fakes.words("launcher")
+    assert words[:6] == ["-n", "4", "--map-by", "ppr:2:node", "--bind-to", "none"]
+    forwarded = {name for flag, name in zip(words, words[1:], strict=False) if flag == "-x"}
+    ours = {"PATH", "FABRIC", "HPCTRAIN_DATA", "OMP_NUM_THREADS", "SLURM_JOB_ID"}
+    assert ours | {"UCX_TLS"} <= forwarded
+    assert "TMPDIR" not in forwarded
+    assert "LD_LIBRARY_PATH" not in forwarded, "mpirun warns of variables that are not set"
+    found = fakes.environment()
+    assert found["FABRIC"] == "a b"
+    assert found["OMPI_MCA_plm_rsh_agent"] == found["PRTE_MCA_plm_ssh_agent"]
+    assert found["PRTE_MCA_plm_ssh_agent"] == "env --block-signal=TERM ssh"
+
+
+PRTED = """#!/bin/bash
+printf '%s\\0' "$@" "$OMPI_MCA_orte_tmpdir_base" "$(stat -c %a "$OMPI_MCA_orte_tmpdir_base")"
+exit 3
+"""
+
+
+def left(fakes: Fakes, work: Path) -> list[Path]:
+    return [*fakes.folder.glob("mpi-own.*"), *work.glob("runs/run.job/daemon.*")]
+
+
+def test_files_of_mpirun_and_its_daemons_lie_in_folders_made_for_this_start(fakes, tmp_path):
+    fakes.add("prted", PRTED)
+    fakes.plan("wait")
+    process = fakes.start(render(JOB, Site(scheduler="slurm")), tmp_path)
+    wait_until(fakes.folder / "training")
+    found = fakes.environment()
+    first = Path(found["PRTE_MCA_prte_tmpdir_base"])
+    assert found["OMPI_MCA_orte_tmpdir_base"] == str(first)
+    assert (first.parent, first.stat().st_mode & 0o777) == (fakes.folder, 0o700)
+    assert len(f"{first}") - len(f"{fakes.folder}") < 20, "sockets may lie below it"
+
+    # srun hands quotation marks on, ssh does not.
+    told = ["--prtemca", "prte_tmpdir_base", f'"{first}"', "--prtemca", "ess", "slurm"]
+    words = [*found["PRTE_MCA_prte_launch_agent"].split(), *told]
+    daemon = subprocess.run(words, env=found, capture_output=True, text=True, check=False)
+    *heard, own, mode = daemon.stdout.split("\0")[:-1]
+    assert (daemon.returncode, heard, mode) == (3, [*told[:2], own, *told[3:]], "700")
+    assert Path(own).parent == fakes.folder, "the TMPDIR of that node"
+    assert own != str(first)
+    assert not Path(own).exists()
+
+    process.send_signal(signal.SIGTERM)
+    said, _ = process.communicate(timeout=30)
+    assert (process.returncode, left(fakes, tmp_path)) == (75, []), said
+
+
+def test_nothing_of_mpirun_is_left_after_a_failure(fakes, tmp_path):
+    fakes.plan("kill")
+    assert fakes.run(render(JOB, Site(scheduler="slurm")), tmp_path)[0] == 137
+    assert left(fakes, tmp_path) == []
+
+
+@pytest.mark.parametrize("by", ["variable", "flag", "file"])
+def test_a_site_that_chose_a_place_for_the_files_of_mpirun_keeps_it(by, fakes, tmp_path):
+    fakes.plan(0)
+    (tmp_path / ".prte").mkdir()
+    text = "prte_tmpdir_base = /local\n" if by == "file" else "# prte_tmpdir_base = /local\n"
+    (tmp_path / ".prte/mca-params.conf").write_text(text)
+    flags = ["--tmpdir", "/local"] if by == "flag" else []
+    chosen = {"OMPI_MCA_orte_local_tmpdir_base": "/local"} if by == "variable" else {}
+    script = render(JOB, Site(scheduler="slurm", launcher_flags=flags))
+    assert fakes.run(script, tmp_path, HOME=tmp_path, **chosen)[0] == 0
+    ours = {name: text for name, text in fakes.environment().items() if name.startswith("PRTE_MCA")}
+    assert ours == {"PRTE_MCA_prte_launch_agent": "env --block-signal=TERM prted"}
+
+
+def test_variables_that_somebody_chose_stay(fakes, tmp_path):
+    fakes.plan(0)
+    site = SLURM.model_copy(update={"environment": {"PYTHONUNBUFFERED": "x"}})
+    chosen = {"OMP_NUM_THREADS": "1", "TRITON_CACHE_DIR": "/scratch/triton"}
+    fakes.run(render(replace(JOB, environment=chosen), site), tmp_path)
+    found = fakes.environment()
+    assert {name: found[name] for name in chosen} == chosen
+    assert found["PYTHONUNBUFFERED"] == "x"
+
+
+def test_a_site_may_place_the_ranks_itself(fakes, tmp_path):
+    fakes.plan(0)
+    site = Site(
+        scheduler="slurm",
+        launcher="mpirun",
+        placement=["--map-by", "ppr:{ranks_per_node}:node:PE={cpus_per_rank}"],
+        launcher_flags=["--tag output"],
+    )
+    fakes.run(render(JOB, site), tmp_path)
+    assert fakes.words("launcher")[2:5] == ["--map-by", "ppr:2:node:PE=3", "--tag output"]
+    hydra = Site(scheduler="slurm", launcher="mpirun", mpi="mpich")
+    fakes.plan(0)
+    fakes.run(render(JOB, hydra), tmp_path)
+    assert fakes.words("launcher")[:4] == ["-n", "4", "-ppn", "2"]
+
+
+@pytest.mark.parametrize("container", ["", "x.sif"])
+@pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
+def test_a_script_with_ddp_is_told_so(scheduler, container, fakes, tmp_path):
+    fakes.plan(0)
+    (fakes.folder / "nodes").write_text("node1\n")
+    pbs = {"PBS_O_WORKDIR": tmp_path, "PBS_NODEFILE": fakes.folder / "nodes", "PBS_JOBID": "7"}
+    site = SLURM if scheduler == "slurm" else Site(scheduler="pbs", launcher="mpirun")
+    words = ("train.py", "--lr", "0.1")
+    job = replace(JOB, words=words, ddp=True, container=container, after_stop="chain")
+    code, said = fakes.run(render(job, site), tmp_path, **pbs)
+    assert code == 0, said
+    found = fakes.arguments()
+    assert found[:3] == ["run", "--ddp", "--out=runs/run"]
+    assert found[found.index("--") + 1 :] == [*words]
+
+
+def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
+    fakes.plan(0)
+    site = SLURM.model_copy(update={"binds": ["/data:/data:ro"], "container_flags": ["--no-home"]})
+    job = replace(JOB, container="my image.sif", gpus_per_node=2, binds=("/scratch",))
+    script = render(job, site)
+    assert fakes.run(script, tmp_path)[0] == 0
+    words = fakes.words("launcher")
+    start = words.index("apptainer")
+    gpu = [word for word in words if word in ("--nv", "--rocm")]
+    assert words[start : words.index("hpctrain")] == [
+        "apptainer", "exec", "--sharens", *gpu, "--bind", "/data:/data:ro", "--bind", "/scratch",
+        "--no-home", "my image.sif",
+    ]  # fmt: skip
+    assert "/dev/nvidiactl" in script
+    assert "/dev/nvidiactl" not in render(replace(job, gpus_per_node=0), site)
+    assert "#SBATCH --gpus-per-node=2\n" in script
+    older = SLURM.model_copy(update={"gpu_request": "gres", "sharens": False})
+    assert "#SBATCH --gres=gpu:2\n" in render(job, older)
+    assert "--sharens" not in render(job, older)
+    # Before 1.3 Apptainer does not know the flag; set up with setuid and hidepid it refuses it.
+    (fakes.folder / "apptainer-code").write_text("255")
+    fakes.plan(0)
+    assert fakes.run(script, tmp_path)[0] == 0
+    assert "--sharens" not in fakes.words("launcher")
+
+
+APPTAINER = r"""#!/bin/bash
+echo "$*" >>"$FAKE/apptainer-calls"
+if [ "$2" = build ]; then
+    [ ! -e "$FAKE/disk-full" ] && mkdir "${@: -2:1}"
+    exit
+fi
+while [ $# -gt 0 ] && [ "$1" != hpctrain ]; do image=$1; shift; done
+[ $# -eq 0 ] || { realpath "$image" >"$FAKE/image"; exec "$@"; }
+"""
+SRUN = r"""#!/bin/bash
+while [[ $1 == -* ]]; do shift; done
+exec "$@"
+"""
+
+
+@pytest.mark.parametrize(
+    ("mode", "setting", "room", "unpacked"),
+    [
+        ("REQUEUE", None, True, True),
+        ("OFF", None, True, False),
+        ("REQUEUE", False, True, False),
+        ("OFF", True, True, True),
+        ("REQUEUE", None, False, False),
+        ("", None, True, False),
+    ],
+)
+def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
+    mode, setting, room, unpacked, fakes, tmp_path
+):
+    fakes.plan(0)
+    fakes.add("apptainer", APPTAINER)
+    fakes.add("srun", SRUN)
+    fakes.add("sinfo", f"#!/bin/bash\necho {mode}")
+    (tmp_path / "my image.sif").touch()
+    if not room:
+        (fakes.folder / "disk-full").touch()
+    left_by_a_killed_job = fakes.folder / "hpctrain-image.old"
+    left_by_a_killed_job.mkdir()
+    os.utime(left_by_a_killed_job, (0, 0))
+    site = SLURM.model_copy(update={"preemptible": setting})
+    code, log = fakes.run(render(replace(JOB, container="my image.sif"), site), tmp_path)
+    assert (code, fakes.starts) == (0, 1), log
+    used = Path((fakes.folder / "image").read_text().strip())
+    assert used.name == ("image" if unpacked else "my image.sif")
+    assert ("a preemption will not save first" in log) == (not room or not mode)
+    tried = unpacked or not room
+    assert ("--sharens" in (fakes.folder / "apptainer-calls").read_text()) == (not tried)
+    assert list(fakes.folder.glob("hpctrain-image.*")) == ([] if tried else [left_by_a_killed_job])
+
+
+def test_the_time_to_unpack_an_image_counts_towards_the_walltime(fakes, tmp_path):
+    fakes.plan(0)
+    fakes.add("apptainer", APPTAINER.replace("then\n", "then\n    sleep 2\n"))
+    fakes.add("srun", SRUN)
+    (tmp_path / "x.sif").touch()
+    job = replace(JOB, container="x.sif", words=("train.py", "--walltime=100"))
+    fakes.run(render(job, SLURM.model_copy(update={"preemptible": True})), tmp_path)
+    ours, scripts = (int(word[11:]) for word in fakes.arguments() if word[:11] == "--walltime=")
+    assert job.limit_s - 30 < ours <= job.limit_s - 2
+    assert scripts == 100
+
+
+@pytest.mark.parametrize("old_env", [False, True])
+def test_mpirun_runs_with_sigterm_blocked(old_env, fakes, tmp_path):
+    fakes.add("mpirun", f"#!{sys.executable}\nimport signal\nprint(signal.pthread_sigmask(0, []))")
+    if old_env:
+        fakes.add("env", '#!/bin/bash\n[[ $1 != --block* ]] && exec /usr/bin/env "$@"')
+    _, log = fakes.run(render(JOB, Site(scheduler="slurm", agent="ssh")), tmp_path)
+    assert "{<Signals.SIGTERM: 15>}" in log
+    assert ("over ssh, a preemption will not save first" in log) == old_env
+
+
+@pytest.mark.parametrize(("time", "requeued"), [("2026-01-02T03:04:05", True), ("N/A", False)])
+def test_a_job_that_is_preempted_before_its_first_checkpoint_is_requeued(
+    time, requeued, fakes, tmp_path
+):
+    fakes.plan("fresh:143")
+    fakes.add("scontrol")
+    fakes.add("squeue", f"#!/bin/bash\n[[ $* != *PreemptTime* ]] || echo {time}")
+    fakes.run(render(replace(JOB, after_stop="requeue"), SLURM), tmp_path)
+    assert fakes.words("scontrol") == (["requeue", "7"] if requeued else [])
+
+
+@pytest.mark.parametrize(
+    ("limit_s", "lead"), [(60, 10), (120, 20), (600, 100), (1800, 300), (86400, 300)]
+)
+def test_the_signal_comes_early_enough_and_never_takes_most_of_the_time(limit_s, lead):
+    assert replace(JOB, limit_s=limit_s).lead == lead
+    assert replace(JOB, limit_s=limit_s, lead_s=7).lead == 7
+
+
+def test_a_day_and_more_are_written_as_each_scheduler_reads_them():
+    job = replace(CHAIN, limit_s=90061)
+    assert "#SBATCH --time=1-01:01:01\n" in render(job, SLURM)
+    assert "#PBS -l walltime=25:01:01\n" in render(job, Site(scheduler="pbs"))

@@ -1,0 +1,156 @@
+"""Grids of settings: their runs, as an array of jobs and in turns."""
+
+from __future__ import annotations
+
+import json
+import sys
+from dataclasses import replace
+
+import pytest
+from job_fakes import Fakes
+from typer.testing import CliRunner
+
+from hpctrain.cli.main import app
+from hpctrain.errors import EXIT_STOPPED, UsageError
+from hpctrain.launch.job_spec import Job
+from hpctrain.launch.site_profile import Site
+from hpctrain.launch.slurm_script import render
+from hpctrain.launch.sweep import sweep
+from hpctrain.launch.sweep_grid import expand
+
+JOB = Job("a", "runs/a", "runs/a.job", "runs/a.job/job.sh", 3600, "requeue")
+
+
+def test_every_combination_has_a_name_and_its_settings():
+    found = expand(["lr.base=0.05,0.1", "model.widths=[16,32],[64]"], [7])
+    assert [variant.name for variant in found] == [
+        f"base-{lr}-widths-{widths}-seed-7" for lr in ("0.05", "0.1") for widths in ("16_32", "64")
+    ]
+    assert found[0].settings == ("lr.base=0.05", "model.widths=[16,32]", "seed=7")
+    assert expand([], [1, 2])[1].name == "seed-2"
+    clash = expand(["sync.every=1", "regulariser.every=2"])
+    assert clash[0].name == "sync.every-1-regulariser.every-2"
+    odd = expand(["name='a b','a,b'"])
+    assert len({variant.name for variant in odd}) == 2
+
+
+@pytest.mark.parametrize(
+    ("grid", "wrong"),
+    [
+        (["lr.base"], "write table.key=value"),
+        (["lr.base=0.1,"], "write table.key=value"),
+        (["lr.base=1,1"], "once"),
+        (["lr.base=1", "lr.base=2"], "once"),
+        ([f"{key}=" + ",".join(map(str, range(40))) for key in "ab"], "1,600 runs"),
+    ],
+)
+def test_what_is_no_grid(grid, wrong):
+    with pytest.raises(UsageError, match=wrong):
+        expand(grid)
+
+
+def test_each_task_of_an_array_has_its_settings(tmp_path):
+    fakes = Fakes(tmp_path / "fakes")
+    fakes.add("scontrol")
+    job = replace(JOB, grid=expand(["lr.base=0.1,0.2", "name='it is',b"]))
+    script = render(job, Site(scheduler="slurm", launcher="srun"))
+    assert "#SBATCH --array=0-3\n" in script
+    fakes.plan(0)
+    code, said = fakes.run(script, tmp_path, SLURM_ARRAY_JOB_ID=7, SLURM_ARRAY_TASK_ID=2)
+    assert code == 0, said
+    words = fakes.arguments()
+    assert words[1:3] == ["--set=lr.base=0.2", "--set=name='it is'"]
+    assert "--out=runs/a-base-0.2-name-it_is" in words
+
+
+FAKE = """
+import json, os, pathlib, sys
+out = pathlib.Path(next(w for w in sys.argv if w.startswith("--out="))[6:])
+code = json.load(open(sys.argv[1])).get(out.name, 0)
+out.mkdir(exist_ok=True)
+state = {0: "complete", 75: "stopped"}.get(code, "failed")
+told = {"state": state, "step": 1, "samples": 1, "epoch": 0.1, "attempt": 1, "exit_code": code}
+told |= {"pid": 1, "pid_start": None, "host": "n", "job_id": None, "updated_s": 0.0}
+(out / "status.json").write_text(json.dumps(told))
+(out / "metrics.jsonl").write_text(json.dumps({"kind": "eval", "step": 1, "loss": 1.0}) + "\\n")
+with open(sys.argv[1] + ".log", "a") as log:
+    print(out.name, file=log)
+sys.exit(code)
+"""
+
+
+def test_runs_in_turns_go_on_where_they_stopped(tmp_path):
+    (tmp_path / "fake.py").write_text(FAKE)
+    plan = tmp_path / "plan"
+    launcher = [sys.executable, str(tmp_path / "fake.py"), str(plan)]
+    codes = []
+    for ends in ({"a-seed-1": 70, "a-seed-2": 75}, {}):
+        plan.write_text(json.dumps(ends))
+        code, folders = sweep(
+            tmp_path / "a.toml",
+            expand([], [1, 2, 3]),
+            tmp_path / "a",
+            launcher=launcher,
+            settings=[],
+            say=lambda _: None,
+        )
+        codes.append((code, len(folders)))
+    assert codes == [(EXIT_STOPPED, 2), (0, 3)]
+    tried = (tmp_path / "plan.log").read_text().split()
+    assert tried == ["a-seed-1", "a-seed-2", "a-seed-1", "a-seed-2", "a-seed-3"]
+
+
+def test_nobody_takes_the_names_of_mpirun_before_it(tmp_path):
+    mpirun = tmp_path / "mpirun"
+    mpirun.write_text(f'#!/bin/sh\nstat -c %a "$PRTE_MCA_prte_tmpdir_base" >>{tmp_path}/modes\n')
+    mpirun.chmod(0o755)
+    launcher = [str(mpirun), "-n", "4"]
+    variants = expand([], [1, 2])
+    sweep(tmp_path / "a.toml", variants, tmp_path / "a", launcher=launcher, settings=[], say=print)
+    assert (tmp_path / "modes").read_text() == "700\n700\n"
+
+
+def test_an_earlier_stop_does_not_hide_a_failure(tmp_path):
+    """The second time, starts fail before they write a status."""
+    (tmp_path / "fake.py").write_text(FAKE)
+    plan = tmp_path / "plan"
+    plan.write_text('{"a-seed-1": 75}')
+    found = []
+    for launcher in (
+        [sys.executable, str(tmp_path / "fake.py"), str(plan)],
+        ["sh", "-c", "exit 65"],
+    ):
+        variants = expand([], [1, 2])
+        out = tmp_path / "a"
+        code, _ = sweep(
+            tmp_path / "a.toml", variants, out, launcher=launcher, settings=[], say=found.append
+        )
+        found.append(code)
+    assert found == [
+        f"1/2  {tmp_path}/a-seed-1",
+        "stopped; the same command goes on here",
+        EXIT_STOPPED,
+        f"1/2  {tmp_path}/a-seed-1",
+        f"{tmp_path}/a-seed-1 ended with 65",
+        f"2/2  {tmp_path}/a-seed-2",
+        f"{tmp_path}/a-seed-2 ended with 65",
+        65,
+    ]
+
+
+def test_a_slip_in_the_last_value_is_found_first(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a.toml").write_text(
+        '[data]\nkind = "digits"\n[lr]\nbase = 0.1\n[model]\nkind = "mlp"\n[train]\nsteps = 3\n'
+    )
+    for command in (["sweep"], ["submit", "--scheduler=slurm", "--dry-run"]):
+        words = [*command, str(tmp_path / "a.toml"), "--grid", "lr.base=0.1,-1"]
+        done = CliRunner().invoke(app, words)
+        assert done.exit_code != 0
+        assert "lr.base" in str(done.exception)
+    for launcher, wrong in (
+        ("mpirun '-n", "No closing quotation"),
+        ("nosuch", "cannot be started"),
+    ):
+        words = ["sweep", str(tmp_path / "a.toml"), "--seeds=1,2", "--launch", launcher]
+        assert wrong in str(CliRunner().invoke(app, words).exception)

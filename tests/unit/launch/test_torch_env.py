@@ -1,0 +1,187 @@
+"""Scripts with torch's own DDP get their variables from `hpctrain run --ddp`, by any launcher."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from hpctrain.cli.main import run_command_line
+from hpctrain.errors import BackendError, WriteError
+from hpctrain.launch import torch_env
+from hpctrain.launch.torch_env import Rank, places
+from hpctrain.transport.launcher_env import RUN_ID, Launch, torch_launcher
+
+ROOT = Path(__file__).resolve().parents[3]
+NODES = ["127.0.0.2", "127.0.0.2", "127.0.0.3"]
+"""Hosts that all mean this machine, and that every machine knows."""
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Starts some of the ranks, each as a thread; what it gets."""
+    monkeypatch.setattr(torch_env, "gpu_flag", lambda: None)
+
+    with ThreadPoolExecutor(4) as pool:
+
+        def rank(number: int, size: int = 3, job: str = "job.1") -> Future[dict[str, str]]:
+            launch = Launch("openmpi", number, size, None, False, start=job)
+            return pool.submit(torch_env.variables, launch, tmp_path / "runs", host=NODES[number])
+
+        yield rank
+
+
+def test_all_ranks_agree_on_an_address_that_other_nodes_have_reached(start, tmp_path):
+    started = [start(number) for number in (2, 1, 0)]
+    found = [rank.result(timeout=30) for rank in reversed(started)]
+    assert [one["RANK"] for one in found] == ["0", "1", "2"]
+    assert [one["LOCAL_RANK"] for one in found] == ["0", "1", "0"]
+    assert [one["LOCAL_WORLD_SIZE"] for one in found] == ["2", "2", "1"]
+    assert [one["GROUP_RANK"] for one in found] == ["0", "0", "1"]
+    assert {one["WORLD_SIZE"] for one in found} == {"3"}
+    assert [one["ROLE_RANK"] for one in found] == ["0", "1", "2"]
+    shared = {
+        "GROUP_WORLD_SIZE": "2",
+        "ROLE_WORLD_SIZE": "3",
+        "ROLE_NAME": "default",
+        "TORCHELASTIC_RESTART_COUNT": "0",
+        "TORCHELASTIC_MAX_RESTARTS": "0",
+        "TORCHELASTIC_USE_AGENT_STORE": "False",
+    }
+    assert all(shared.items() <= one.items() for one in found)
+    assert {one["MASTER_ADDR"] for one in found} == {NODES[0]}
+    assert len({(one["MASTER_PORT"], one[RUN_ID]) for one in found}) == 1
+    assert torch_launcher(found[0]) == "hpctrain run --ddp"
+    assert not list((tmp_path / "runs").iterdir())
+
+
+def test_two_starts_at_a_time_do_not_mix(start):
+    """As those of two jobs that share a node."""
+    started = {(n, job): start(n, 2, job) for n in (1, 0) for job in ("job.1", "job.2")}
+    ports = {key: rank.result(timeout=30)["MASTER_PORT"] for key, rank in started.items()}
+    assert ports[0, "job.1"] == ports[1, "job.1"] != ports[0, "job.2"] == ports[1, "job.2"]
+
+
+def test_what_a_killed_start_has_left_holds_nobody_up(start, tmp_path):
+    (tmp_path / "runs").mkdir()
+    left = tmp_path / "runs" / torch_env._name_of("job.1")
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        place = {
+            "host": NODES[0],
+            "hosts": [NODES[0]],
+            "port": deaf.getsockname()[1],
+            "token": "old",
+        }
+        left.write_text(json.dumps(place))
+        other = start(1, 2)
+        with pytest.raises(TimeoutError):
+            other.result(timeout=0.1)
+        assert start(0, 2).result(timeout=30)["MASTER_PORT"] == other.result()["MASTER_PORT"]
+
+
+def test_a_rank_that_does_not_start_is_named(start, monkeypatch, caplog):
+    monkeypatch.setattr(torch_env, "SAYS_AFTER_S", 0.0)
+    monkeypatch.setattr(torch_env, "_START_S", 1.5)
+    first, last = start(0), start(2)
+    with pytest.raises(BackendError, match="1 of 3 ranks to start, among them rank 1"):
+        first.result(timeout=30)
+    with pytest.raises(BackendError, match="rank 0 ended"):
+        last.result(timeout=30)
+    assert "of 3 ranks to start, among them rank 1" in caplog.text
+
+
+def test_where_rank_0_cannot_be_found_the_others_say_why(start, tmp_path, monkeypatch, caplog):
+    for name, limit_s in (("SAYS_AFTER_S", 0.0), ("_START_S", 0.1), ("_REACH_S", 0.1)):
+        monkeypatch.setattr(torch_env, name, limit_s)
+    with pytest.raises(BackendError, match="it has not started"):
+        start(1).result(timeout=30)
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        place = {"host": NODES[0], "hosts": [NODES[0]], "port": deaf.getsockname()[1], "token": ""}
+        (tmp_path / "runs" / torch_env._name_of("job.1")).write_text(json.dumps(place))
+        with pytest.raises(BackendError, match=r"127.0.0.2:\d+ does not answer .*refused"):
+            start(2).result(timeout=30)
+    assert "[rank 2 127.0.0.3] still looking for rank 0" in caplog.text
+
+
+def test_a_node_whose_name_leads_nowhere_is_found_by_its_address():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        place = {
+            "host": "127.0.0.4",
+            "hosts": ["127.0.0.4", "127.0.0.1"],
+            "port": server.getsockname()[1],
+        }
+        found = torch_env._reach(place, Rank(1, "node"))
+        assert isinstance(found, socket.socket)
+        found.close()
+
+
+def test_a_folder_that_cannot_be_written_is_named(start, tmp_path):
+    (tmp_path / "runs").write_text("")
+    with pytest.raises(WriteError, match=r"runs/.*give --out"):
+        start(0).result(timeout=30)
+
+
+def test_a_launcher_that_hides_the_number_of_ranks_is_refused():
+    with pytest.raises(BackendError, match="does not say how many ranks"):
+        torch_env.variables(Launch("pmix", 0, None, None, False, "a PMIx launcher"), Path())
+
+
+@pytest.mark.parametrize(
+    ("seen", "expected"),
+    [
+        (["", "", "", ""], "0123"),
+        (["abcd", "abcd", "abcd", "abcd"], "0123"),
+        (["a", "b", "c", "d"], "0000"),  # srun --gpus-per-task=1, --gpu-bind=single:1
+        (["ab", "cd", "ab", "cd"], "0011"),  # --gpu-bind=closest, ranks dealt out to the sockets
+        (["ab", "ab", "ab", "ab"], "0123"),  # not enough: those that need one hear it from torch
+    ],
+)
+def test_local_rank_is_the_index_of_the_gpu(seen, expected):
+    ranks = [Rank(number, "node", list(gpus)) for number, gpus in enumerate(seen)]
+    assert "".join(place["LOCAL_RANK"] for place in places(ranks)) == expected
+    assert {place["LOCAL_WORLD_SIZE"] for place in places(ranks)} == {"4"}
+
+
+SCRIPT = """
+import os, sys
+import torch
+import torch.distributed as dist
+dist.init_process_group("gloo")
+number = torch.tensor([10.0 ** dist.get_rank()])
+dist.all_reduce(number)
+print("sum", number.item(), *sys.argv[1:], flush=True)
+dist.destroy_process_group()
+"""
+
+
+def test_a_script_without_a_word_of_hpctrain_starts_under_mpirun(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    mine = [sys.executable, "-m", "hpctrain", "run", "--ddp", "train.py", "--lr", "0.1"]
+    done = subprocess.run(
+        [ROOT / "tools/launch", "2", "--", *mine],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(ROOT), "MASTER_PORT": "1"},
+        capture_output=True,
+        text=True,
+        timeout=100,
+    )
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == ["sum 11.0 --lr 0.1"] * 2
+    assert done.stderr.count("--ddp sets MASTER_PORT anew") == 1
+    assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
+
+
+def test_under_torchrun_the_option_is_refused(monkeypatch, capsys):
+    monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+    monkeypatch.setenv(RUN_ID, "none")
+    assert torch_launcher() == "torchrun"
+    assert run_command_line(["run", "--ddp", "train.py"]) == 2
+    assert "leave out --ddp, or start with mpirun or srun" in capsys.readouterr().err

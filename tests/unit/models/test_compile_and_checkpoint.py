@@ -1,0 +1,111 @@
+"""Layers that are computed twice: which they are, and that nothing tells the difference."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils.parametrizations import spectral_norm
+
+from hpctrain.models.compile_and_checkpoint import (
+    compile_layers,
+    layers,
+    recompute_layers,
+    uncompiled,
+)
+
+TORCHS = nn.TransformerEncoderLayer(4, 2, 8, batch_first=True)
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.up, self.down = nn.Linear(4, 8), nn.Linear(8, 4)
+
+    def forward(self, x):
+        return x + self.down(self.up(x).relu())
+
+
+class Chain(nn.Module):
+    """Calls the members of its list one by one."""
+
+    def __init__(self, parts):
+        super().__init__()
+        self.parts = nn.ModuleList(parts)
+
+    def forward(self, x):
+        for part in self.parts:
+            x = part(x).tanh()
+        return x
+
+
+@pytest.mark.parametrize(
+    ("model", "expected"),
+    [
+        (Chain([Block(), Block()]), [Block, Block]),
+        (nn.Sequential(Chain([Block(), Block()]), nn.Linear(4, 2)), [Block, Block]),
+        (nn.TransformerEncoder(TORCHS, 2), [nn.TransformerEncoderLayer] * 2),
+        (Chain([Chain([Block(), Block()]), Chain([Block(), Block()])]), [Chain, Chain]),
+        (Chain([nn.Linear(4, 4), nn.Linear(4, 4)]), [Chain]),
+        (
+            nn.Sequential(nn.Sequential(nn.Linear(4, 4), nn.ReLU()), nn.Linear(4, 2)),
+            [nn.Sequential],
+        ),
+        (nn.Sequential(spectral_norm(nn.Linear(4, 4)), nn.ReLU()), [nn.Sequential]),
+    ],
+    ids=["listed", "beside a head", "torch's", "lists of lists", "operations", "first", "norms"],
+)
+def test_layers_are_found_at_any_depth(model, expected):
+    assert [type(layer) for layer in layers(model)] == expected
+
+
+def test_a_model_that_is_a_list_of_operations_is_recomputed():
+    model = Chain([nn.Linear(8, 8) for _ in range(12)])
+    kept = []
+    for recompute in (False, True):
+        if recompute:
+            recompute_layers(model)
+        kept.append(0)
+        with torch.autograd.graph.saved_tensors_hooks(
+            lambda tensor: kept.append(kept.pop() + tensor.numel()) or tensor, lambda tensor: tensor
+        ):
+            model(torch.randn(64, 8))
+    assert kept[1] < kept[0] / 3
+
+
+@pytest.mark.parametrize("momentum", [0.1, None])
+def test_recomputed_layers_leave_the_same_statistics(momentum):
+    found = []
+    for recompute in (False, True):
+        torch.manual_seed(0)
+        layer = nn.Sequential(
+            spectral_norm(nn.Linear(5, 5)), nn.BatchNorm1d(5, momentum=momentum), nn.Dropout(0.2)
+        )
+        model = nn.Sequential(layer, nn.Linear(5, 2))
+        if recompute:
+            recompute_layers(model)
+        for _ in range(3):
+            model(torch.randn(8, 5)).square().sum().backward()
+        found.append([*model.state_dict().values(), *(p.grad for p in model.parameters())])
+    assert all(map(torch.equal, *found))
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # dynamo looks, and is not to say so
+@pytest.mark.parametrize("make", [Block, lambda: nn.Sequential(Block(), nn.ReLU())])
+def test_layers_are_compiled_for_fixed_shapes(make, monkeypatch):
+    """One code for all that are alike, torch's own containers too; a first look compiles none."""
+    variable, compile_it = [], torch.compile
+
+    def backend(graph, inputs):
+        variable.append(sum(isinstance(size, torch.SymInt) for size in inputs))
+        return graph.forward
+
+    monkeypatch.setattr(torch, "compile", lambda it, **how: compile_it(it, backend=backend, **how))
+    model = nn.Sequential(*(make() for _ in range(12)))
+    compile_layers(model, fixed_shapes=True)
+    with uncompiled():
+        model(torch.ones(8, 4))
+    assert not variable
+    for batch in (32, 32, 17):
+        model(torch.ones(batch, 4, requires_grad=True)).sum().backward()
+    assert variable == [0, 0]

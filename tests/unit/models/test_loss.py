@@ -1,0 +1,246 @@
+"""Per-sample losses against plain torch."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+import torch.nn.functional as F
+from functorch.compile import make_boxed_func, min_cut_rematerialization_partition
+from torch import Tensor, nn
+from torch._dynamo.backends.common import aot_autograd
+from torch._inductor.decomposition import select_decomp_table
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from hpctrain.data.nested_batch import Nested
+from hpctrain.data.spec import Spec
+from hpctrain.errors import ConfigError
+from hpctrain.models.loss import TokenLoss, counted_loss, held_out_loss, per_sample_loss, token_loss
+from tests.fake_gpu import one_gpu
+
+
+class Constant(nn.Module):
+    """Returns given outputs, and has a parameter of the wanted dtype."""
+
+    def __init__(self, outputs, dtype=torch.float64):
+        super().__init__()
+        self.zero = nn.Parameter(torch.zeros(1, dtype=dtype))
+        self.outputs = outputs
+        self.seen = None
+
+    def forward(self, inputs):
+        self.seen = inputs
+        return self.outputs + self.zero.to(self.outputs.dtype)
+
+
+def test_softmax_classification():
+    spec = Spec("classification", (2,), "float32", 5)
+    outputs, targets = torch.randn(7, 5, dtype=torch.float64), torch.randint(5, (7,))
+    loss_B, correct_B = per_sample_loss(Constant(outputs), spec, torch.ones(7, 2), targets)
+    torch.testing.assert_close(loss_B, -outputs.log_softmax(1)[range(7), targets])
+    assert correct_B.tolist() == (outputs.argmax(1) == targets).double().tolist()
+
+
+def test_binary_classification_equals_two_logits():
+    spec = Spec("classification", (2,), "float32", 2)
+    logit, targets = torch.randn(9, 1, dtype=torch.float64), torch.randint(2, (9,))
+    one = per_sample_loss(Constant(logit), spec, torch.ones(9, 2), targets)
+    both = torch.cat([torch.zeros_like(logit), logit], 1)
+    two = per_sample_loss(Constant(both), spec, torch.ones(9, 2), targets)
+    torch.testing.assert_close(one, two)
+    assert 0 < one[1].sum() < 9
+
+
+def test_language_is_the_mean_over_the_window():
+    spec = Spec("language", (6,), "int64", 11)
+    outputs, targets = torch.randn(3, 6, 11, dtype=torch.float64), torch.randint(11, (3, 6))
+    loss_B, correct_B = per_sample_loss(Constant(outputs), spec, targets, targets)
+    for b in range(3):
+        torch.testing.assert_close(loss_B[b], F.cross_entropy(outputs[b], targets[b]))
+        hits = (outputs[b].argmax(-1) == targets[b]).double().mean()
+        torch.testing.assert_close(correct_B[b], hits)
+
+
+@pytest.mark.parametrize("n_outputs", [1, 4])
+def test_regression_is_half_the_squared_distance(n_outputs):
+    spec = Spec("regression", (2,), "float32", n_outputs)
+    outputs, targets = torch.randn(5, n_outputs, dtype=torch.float64), torch.randn(5, n_outputs)
+    loss_B, correct_B = per_sample_loss(Constant(outputs), spec, torch.ones(5, 2), targets)
+    torch.testing.assert_close(loss_B, 0.5 * (outputs - targets).norm(dim=1) ** 2)
+    assert loss_B.dtype == torch.float64
+    assert correct_B.isnan().all()
+    if n_outputs == 1:
+        flat = per_sample_loss(Constant(outputs), spec, torch.ones(5, 2), targets[:, 0])
+        assert torch.equal(flat[0], loss_B)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_dtype_is_the_parameters_even_when_outputs_are_half(dtype):
+    spec = Spec("classification", (2,), "float32", 3)
+    module = Constant(torch.randn(4, 3, dtype=torch.bfloat16), dtype)
+    losses = per_sample_loss(module, spec, torch.ones(4, 2), torch.zeros(4, dtype=torch.long))
+    assert [part.dtype for part in losses] == [dtype, dtype]
+    assert module.seen.dtype == dtype
+    losses[0].sum().backward()
+    assert module.zero.grad is not None
+    assert not losses[1].requires_grad
+
+
+def test_no_samples_give_no_losses():
+    """A rank may get an empty share of a step."""
+    spec = Spec("classification", (2,), "float32", 3)
+    linear = nn.Linear(2, 3)
+    loss_B, correct_B = per_sample_loss(
+        linear, spec, torch.empty(0, 2), torch.empty(0, dtype=torch.long)
+    )
+    assert loss_B.shape == correct_B.shape == (0,)
+    loss_B.sum().backward()
+    assert linear.weight.grad.abs().sum() == 0
+
+
+class Own(nn.Linear):
+    """Has its own loss; `answer` picks what it returns."""
+
+    answer = "loss"
+
+    def per_sample_loss(self, inputs, targets):
+        loss_B = self(inputs).abs().sum(1) + targets
+        return {
+            "loss": loss_B,
+            "pair": (loss_B, torch.ones(len(loss_B), requires_grad=True)),
+            "mean": loss_B.mean(),
+        }[self.answer]
+
+
+def test_a_models_own_loss():
+    spec = Spec("regression", (2,), "float32", 3)
+    own, x, y = Own(2, 3), torch.randn(4, 2), torch.randn(4)
+    loss_B, correct_B = per_sample_loss(own, spec, x, y)
+    torch.testing.assert_close(loss_B, own(x).abs().sum(1) + y)
+    assert correct_B.isnan().all()
+    own.answer = "pair"
+    assert per_sample_loss(own, spec, x, y)[1].tolist() == [1.0] * 4
+    own.answer = "mean"
+    with pytest.raises(ConfigError, match="one value per sample"):
+        per_sample_loss(own, spec, x, y)
+
+
+@pytest.mark.parametrize(
+    ("task", "outputs", "targets"),
+    [
+        ("classification", torch.zeros(4, 1), torch.zeros(4, dtype=torch.long)),
+        ("classification", torch.zeros(4), torch.zeros(4, dtype=torch.long)),
+        ("language", torch.zeros(4, 3), torch.zeros(4, 2, dtype=torch.long)),
+        ("regression", torch.zeros(4, 1), torch.zeros(4, 3)),
+    ],
+)
+def test_outputs_of_the_wrong_shape_are_refused(task, outputs, targets):
+    spec = Spec(task, (2,), "float32", 3)
+    with pytest.raises(ConfigError, match="shape"):
+        per_sample_loss(Constant(outputs), spec, torch.ones(4, 2), targets)
+
+
+class Clock(nn.Linear):
+    def per_sample_loss(self, batch):
+        return self(batch["x"])[:, 0] + (batch["time"] - batch["time"][0])
+
+
+def test_time_stamps_in_a_dictionary_keep_their_digits():
+    seconds = 1.7e9 + torch.arange(3, dtype=torch.float64)
+    batch = Nested({"x": torch.zeros(3, 1, dtype=torch.float16), "time": seconds}, 3)
+    model, spec = Clock(1, 1, bias=False), Spec("own", (), "float32", 0)
+    assert per_sample_loss(model, spec, batch, Nested(None, 3))[0].tolist() == [0, 1, 2]
+
+
+class Slope(nn.Linear):
+    """Learns the derivative of its output, as physics-informed networks do."""
+
+    def per_sample_loss(self, inputs, targets):
+        inputs = inputs.requires_grad_()
+        (slope,) = torch.autograd.grad(self(inputs).sum(), inputs, create_graph=True)
+        return (slope - targets).square()[:, 0]
+
+
+def test_a_loss_that_differentiates_can_be_evaluated():
+    model, spec = Slope(1, 1), Spec("regression", (1,), "float32", 1)
+    loss_B, _ = held_out_loss(model, spec, torch.ones(3, 1), torch.zeros(3, 1))
+    torch.testing.assert_close(loss_B, model.weight.detach()[0].square().expand(3))
+    assert not loss_B.requires_grad
+    loss_B, _ = held_out_loss(nn.Linear(1, 1), spec, torch.ones(3, 1), torch.zeros(3, 1))
+    assert not loss_B.requires_grad
+
+
+class Written(TorchDispatchMode):
+    """Counts results as large as the logits."""
+
+    def __init__(self, size):
+        super().__init__()
+        self.size, self.count = size, 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        found = function(*args, **(kwargs or {}))
+        new = isinstance(found, Tensor) and not function.is_view
+        writes = not function._schema.name.endswith(("_", "empty_like"))
+        self.count += new and found.numel() == self.size and writes
+        return found
+
+
+@pytest.mark.parametrize("counts", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_on_a_gpu_the_loss_of_tokens_is_the_same(dtype, counts, monkeypatch):
+    spec = replace(Spec("language", (6,), "int64", 50), ignore_index=3 if counts else None)
+    given, targets = 4 * torch.randn(4, 6, 50), torch.randint(50, (4, 6))
+    targets[0, 0] = 3
+    given[1, 1, targets[1, 1]] = -300.0  # of a probability that float32 does not know
+    results = []
+    for device in ("cpu", "cuda"):
+        with one_gpu(monkeypatch):
+            model = Constant(given.to(dtype), torch.float32).to(device)
+            model.outputs = model.outputs.to(device).requires_grad_()
+            loss_B, correct_B = per_sample_loss(model, spec, targets.to(device), targets.to(device))
+            (loss_B.sum() / 7).backward()
+            results.append([loss_B, correct_B, model.outputs.grad])
+            results[-1] = [part.detach().cpu() for part in results[-1]]
+    torch.testing.assert_close(*results)
+
+
+def test_on_a_gpu_the_loss_of_tokens_writes_less():
+    logits, written = torch.randn(4, 6, 50, dtype=torch.bfloat16, requires_grad=True), []
+    for loss in (token_loss, TokenLoss.apply):
+        with Written(logits.numel()) as seen:
+            loss(logits, torch.randint(50, (4, 6)), torch.float32)[0].sum().backward()
+        written.append(seen.count)
+    assert written == [5, 3]
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # dynamo looks, and is not to say so
+@pytest.mark.parametrize("counts", [False, True])
+def test_a_compiled_loss_writes_the_gradient_of_its_logits_alone(counts):
+    """Between reading and writing it keeps nothing of that size: what is fused has no memory."""
+    written = []
+
+    def compiler(graph, inputs):
+        outputs = next(node for node in graph.graph.nodes if node.op == "output").args[0]
+        new = [n.meta["val"] for n in outputs if n is not None and n.op != "placeholder"]
+        written.extend(value.dtype for value in new if value.numel() == logits.numel())
+        return make_boxed_func(graph.forward)
+
+    backend = aot_autograd(
+        fw_compiler=compiler,
+        partition_fn=min_cut_rematerialization_partition,
+        decompositions=select_decomp_table(),
+    )
+    logits = torch.randn(4, 6, 50, dtype=torch.bfloat16, requires_grad=True)
+    targets = torch.randint(50, (4, 6))
+    loss, given = token_loss, (logits, targets, torch.float32)
+    if counts:
+        loss, given = counted_loss, (logits.movedim(-1, 1), targets, targets > 9, torch.float32)
+    with Written(logits.numel()) as plain:
+        expected = loss(*given)
+        expected[0].sum().backward()
+    assert plain.count >= 4
+    gradient, logits.grad = logits.grad, None
+    found = torch.compile(loss, backend=backend)(*given)
+    found[0].sum().backward()
+    assert written == [torch.bfloat16]
+    torch.testing.assert_close(found, expected)
+    torch.testing.assert_close(logits.grad, gradient)

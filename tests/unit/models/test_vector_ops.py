@@ -1,0 +1,42 @@
+"""Norms of vectors that are too long for torch's own on a CPU."""
+
+import pytest
+import torch
+from torch import nn
+
+from hpctrain.models import vector_ops
+from hpctrain.models.flat import FlatModel
+from hpctrain.optimiser import Sgd
+from hpctrain.optimiser.param_shard import ParameterShard
+
+LONG = 30_000_001
+"""Of so many normal entries torch's norm is 0.2 % too small."""
+
+
+@pytest.fixture(scope="module")
+def long():
+    return torch.randn(LONG, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize("n", [0, 1, 1000, 1 << 21, LONG])
+def test_they_are_those_of_float64(long, n):
+    one, other = long[:n], long[:n].flip(0)
+    close = {"rtol": 5e-5, "atol": 0.0}
+    torch.testing.assert_close(vector_ops.norm(one), one.double().norm(), **close)
+    torch.testing.assert_close(
+        vector_ops.distance(one, other), (one - other).double().norm(), **close
+    )
+    torch.testing.assert_close(vector_ops.dot(one, one), one.double().square().sum(), **close)
+
+
+def test_a_short_vector_has_torchs_bits(long):
+    assert float(vector_ops.norm(long[:800_000])) == float(long[:800_000].norm())
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_a_long_gradient_is_clipped_to_the_length_asked_for(long, sharded):
+    flat = FlatModel(nn.ParameterList([torch.zeros(LONG)]))
+    flat.grads_P.copy_(long)
+    shard = ParameterShard(flat.slices, None) if sharded else None
+    Sgd(momentum=0.0, clip_norm=2.0).build(flat, shard).step(1.0)
+    assert float(flat.params_P.detach().double().norm()) == pytest.approx(2.0, rel=5e-5)

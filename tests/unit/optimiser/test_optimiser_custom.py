@@ -1,0 +1,231 @@
+"""Optimisers of the user's own, which remember more than something of each parameter."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+import torch
+from pydantic import TypeAdapter
+from torch import nn
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.errors import ConfigError
+from hpctrain.models.flat import FlatModel
+from hpctrain.optimiser import CustomOptimiser, OptimiserConfig
+from hpctrain.optimiser.muon import MuonOptimiser, _by_steps, add_orthogonal
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import RankError, run_threads
+
+
+class Slowing(torch.optim.Optimizer):
+    """Counts in its groups, as apex's FusedAdam and Prodigy, and beside them, as MADGRAD."""
+
+    def __init__(self, params, lr=1.0, decay=0.0):
+        assert lr > 0.0, "as lion_pytorch has it"
+        super().__init__(params, {"lr": lr, "decay": decay, "longest": 0.0})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        self.state["all"] = self.state.get("all", torch.zeros(1)) + 1
+        for group in self.param_groups:
+            group["count"] = group.get("count", 0) + 1
+            rate = group["lr"] / (group["count"] + float(self.state["all"]))
+            for parameter in group["params"]:
+                group["longest"] = max(group["longest"], float(parameter.grad.norm()))
+                parameter.mul_(1 - group["decay"]).sub_(parameter.grad / group["longest"] * rate)
+
+
+MUON = {
+    "kind": "torch.optim:Muon",
+    "match": ["0.weight", "2.weight"],
+    "lr_scale": 5.0,
+    "args": {"momentum": 0.9},
+}
+
+
+def train(folder, steps, ranks=2, apart=True, **table):
+    tree = {
+        "data": {"kind": "digits"}, "lr": {"base": 0.5},
+        "model": {"kind": "logistic"} if apart else {"kind": "mlp", "widths": [24, 16, 12]},
+        "batch": {"batch_global": 64}, "train": {"steps": steps, "dtype": "float64"},
+        "optimiser": {"kind": f"{__name__}:Slowing"} | table, "evaluate": {"every_epochs": 0},
+        "record": {"progress": "none"},
+        "exchange": {"kind": "none" if apart else "dense"},
+        "sync": [{"kind": "average", "every": 4}] * apart,
+    }  # fmt: skip
+    loaded, options = from_mapping(tree), Options(out=folder, resume="auto")
+    return run_threads(ranks, lambda comm: run_on(World(comm), loaded, options))[0].results
+
+
+def test_what_it_counts_goes_on_after_a_resume(tmp_path):
+    whole = train(tmp_path / "whole", 12)
+    train(tmp_path / "parts", 6)
+    assert train(tmp_path / "parts", 12) == whole
+
+
+def test_a_setting_that_is_changed_for_a_resume_holds():
+    def build(**table):
+        torch.manual_seed(0)
+        flat = FlatModel(nn.Linear(2, 1))
+        return flat, CustomOptimiser(kind=f"{__name__}:Slowing", **table).build(flat)
+
+    def step(flat, optimiser):
+        flat.grads_P.fill_(1.0)
+        optimiser.step(0.0)
+        return flat.params_P.clone()
+
+    before = build(args={"decay": 0.5}, group=[{"match": ["bias"]}])
+    step(*before)
+    flat, optimiser = build(args={"decay": 0.25}, group=[{"match": ["bias"]}])
+    expected = 0.75 * flat.params_P
+    optimiser.load_state(before[1].state())
+    assert torch.equal(step(flat, optimiser), expected)
+
+
+def test_the_state_of_another_optimiser_is_refused():
+    def build(name):
+        flat = FlatModel(nn.Linear(2, 1))
+        flat.grads_P.fill_(1.0)
+        return CustomOptimiser(kind=f"torch.optim:{name}").build(flat)
+
+    before, after = build("Adam"), build("RMSprop")
+    before.step(0.1)
+    after.load_state(before.state())
+    with pytest.raises(ConfigError, match="has no 'square_avg', so it is another optimiser's"):
+        after.step(0.1)
+
+
+def test_after_a_reset_it_counts_from_the_start():
+    torch.manual_seed(0)
+    flat = FlatModel(nn.Linear(2, 1))
+    optimiser = CustomOptimiser(kind=f"{__name__}:Slowing").build(flat)
+    moved = []
+    for _ in range(2):
+        before = flat.params_P.clone()
+        flat.grads_P.fill_(1.0)
+        optimiser.step(0.1)
+        moved.append(flat.params_P - before)
+        optimiser.reset()
+    torch.testing.assert_close(*moved)
+
+
+@pytest.mark.parametrize(
+    ("table", "most"),
+    [({"kind": "torch.optim:AdamW", "args": {"weight_decay": 0.0}}, 0.0),
+     ({"kind": "adamw", "weight_decay": 0.0}, 1e-5)],
+)  # fmt: skip
+def test_muon_for_the_matrices_and_adamw_for_the_rest_are_torchs_own(table, most, torchs_muon):
+    def model():
+        torch.manual_seed(0)
+        return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Linear(8, 3))
+
+    flat, own = FlatModel(model()), model()
+    config = TypeAdapter(OptimiserConfig).validate_python(table | {"group": [MUON]})
+    optimiser = config.build(flat)
+    muon = torchs_muon([own[0].weight, own[2].weight], momentum=0.9)
+    adamw = torch.optim.AdamW([own[0].bias, own[2].bias, *own[3].parameters()], weight_decay=0.0)
+    for step in range(5):
+        inputs, lr = torch.randn(4, 6, generator=torch.Generator().manual_seed(step)), 0.1 / 2**step
+        flat.zero_grad()
+        own.zero_grad()
+        for module in (flat.module, own):
+            module(inputs).square().sum().backward()
+        optimiser.step(lr)
+        muon.param_groups[0]["lr"], adamw.param_groups[0]["lr"] = 5.0 * lr, lr
+        muon.step()
+        adamw.step()
+    for mine, theirs in zip(flat.parameters, own.parameters(), strict=True):
+        torch.testing.assert_close(mine, theirs, rtol=0, atol=most)
+
+
+def orthogonal(matrix):
+    found = torch.zeros_like(matrix)
+    add_orthogonal(found, matrix, beta=1.0, alpha=1.0)
+    return found
+
+
+@pytest.fixture
+def torchs_muon(monkeypatch):
+    """With the matrices of this one: it makes five other steps, in bfloat16."""
+    monkeypatch.setattr(
+        torch.optim._muon, "_zeropower_via_newtonschulz", lambda matrix, *_: orthogonal(matrix)
+    )
+    return torch.optim.Muon
+
+
+@pytest.mark.parametrize(("m", "n"), [(6, 4), (5, 9)])
+@pytest.mark.parametrize("size", [1e-6, 1e6])
+def test_an_orthogonal_update_keeps_singular_vectors_and_has_values_near_1(m, n, size):
+    matrix = torch.randn(m, n, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    left, _, right = torch.linalg.svd(matrix, full_matrices=False)
+    found = left.T @ orthogonal(size * matrix) @ right.T
+    values = found.diagonal()
+    torch.testing.assert_close(found, torch.diag(values))
+    assert 0.3 < values.min() < values.max() < 1.7
+
+
+@pytest.mark.parametrize("smallest", [1.0, 0.1, 0.003])
+def test_steps_in_bfloat16_find_the_same(smallest):
+    """As on a GPU, for a matrix with one large singular value too."""
+    random = torch.Generator().manual_seed(0)
+    left, _ = torch.linalg.qr(torch.randn(64, 64, generator=random))
+    right, _ = torch.linalg.qr(torch.randn(96, 64, generator=random))
+    values = torch.full((64,), smallest)
+    values[0] = 1.0
+    matrix = left @ torch.diag(values) @ right.T
+    found = torch.linalg.svdvals(_by_steps(matrix.bfloat16()).float())
+    expected = torch.linalg.svdvals(orthogonal(matrix))
+    assert found.max() < 1.8
+    assert found.median() == pytest.approx(expected.median().item(), rel=0.1)
+
+
+@pytest.mark.parametrize("nesterov", [True, False])
+def test_muon_is_torchs_but_for_the_steps(nesterov, torchs_muon):
+    torch.manual_seed(0)
+    flat, own = FlatModel(nn.Linear(8, 4, bias=False)), nn.Linear(8, 4, bias=False)
+    own.weight.data.copy_(flat.params_P.view(4, 8))
+    keys = {"momentum": 0.8, "nesterov": nesterov, "weight_decay": 0.3}
+    muon = MuonOptimiser(flat, [0], lr_scale=0.5, **keys)
+    theirs = torchs_muon(own.parameters(), lr=0.1, adjust_lr_fn="match_rms_adamw", **keys)
+    for _ in range(4):
+        own.weight.grad = torch.randn(4, 8)
+        flat.grads_P.copy_(own.weight.grad.flatten())
+        muon.step(0.2)
+        theirs.step()
+    torch.testing.assert_close(flat.params_P.view(4, 8), own.weight.data, rtol=0, atol=1e-6)
+
+
+def test_ranks_that_share_muons_matrices_find_what_each_finds_alone(tmp_path, monkeypatch):
+    both = {"kind": "adamw", "apart": False}
+    both["group"] = [{"kind": "muon", "match": ["hidden*.weight"]}]
+    shared = train(tmp_path / "shared", 6, ranks=3, **both)
+    monkeypatch.setattr(MuonOptimiser, "divide", lambda self, comm: None)
+    assert train(tmp_path / "alone", 6, ranks=3, **both) == shared
+
+
+@pytest.mark.parametrize(
+    ("kind", "muon"), [("adamw", "muon"), ("adamw", MUON["kind"]), ("torch.optim:AdamW", "muon")]
+)
+def test_muon_and_adamw_go_on_after_a_resume(tmp_path, kind, muon):
+    group = {"kind": muon, "match": ["hidden*.weight"]}
+    both = {"kind": kind, "apart": False, "group": [group]}
+    whole = train(tmp_path / "whole", 12, **both)
+    train(tmp_path / "parts", 6, **both)
+    shutil.copytree(tmp_path / "parts", tmp_path / "alone")
+    assert train(tmp_path / "parts", 12, **both) == whole
+    assert train(tmp_path / "alone", 12, ranks=1, **both) == pytest.approx(whole, rel=1e-4)
+    for group in ([], [{"kind": "torch.optim:SGD", "match": ["hidden*.weight"]}]):
+        with pytest.raises(RankError, match="stored optimiser state"):
+            train(tmp_path / "parts", 18, **both | {"group": group})
+
+
+@pytest.mark.parametrize(
+    ("match", "named"), [("*.weight", "2.weight"), ("1.*", "1.bias"), ("0.weight", "0.weight")]
+)
+def test_muon_takes_hidden_matrices_only(match, named):
+    flat = FlatModel(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 4), nn.LayerNorm(4)))
+    table = CustomOptimiser(kind="torch.optim:AdamW", group=[MUON | {"match": [match]}])
+    with pytest.raises(ConfigError, match=rf"matrices of hidden layers.* {named}"):
+        table.build(flat)

@@ -1,0 +1,365 @@
+"""docs/architecture.md holds: who imports whom, how long functions are, what a command may load."""
+
+from __future__ import annotations
+
+import ast
+import json
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from hpctrain.runs.status import Status
+
+ROOT = Path(__file__).resolve().parents[3]
+PACKAGE = ROOT / "hpctrain"
+FILES = sorted(PACKAGE.rglob("*.py"))
+
+ROOMS = [
+    "__main__",
+    "cli",
+    "verify",
+    "launch",
+    "analysis",
+    "doctor",
+    "start",
+    "loop",
+    "callbacks",
+    "trainer",
+    "config",
+    "runs",
+    "regularise",
+    "sync",
+    "exchange",
+    "optimiser",
+    "batch",
+    "noise",
+    "models",
+    "data",
+    "compress",
+    "transport",
+    "clock",
+    "state",
+    "table",
+    "units",
+    "errors",
+]
+"""Folders and loose files of the package, from top to bottom: imports go down this list."""
+
+MOST_LINES = 80
+"""Of a function, without its signature and docstring."""
+MOST_NAMES = 28
+"""At the package's top."""
+
+
+@dataclass(frozen=True)
+class Import:
+    file: Path
+    line: int
+    text: str
+    target: str
+    loads: bool = True
+    """Whether it runs when the file is loaded: not in a function, nor under TYPE_CHECKING."""
+
+    def __str__(self) -> str:
+        return f"{self.file.relative_to(ROOT)}:{self.line}: {self.text}"
+
+
+def is_module(dotted: str) -> bool:
+    path = ROOT.joinpath(*dotted.split("."))
+    return path.is_dir() or path.with_suffix(".py").is_file()
+
+
+def imports(file: Path) -> Iterator[Import]:
+    """Every import, also inside functions and under TYPE_CHECKING."""
+    tree = ast.parse(file.read_text())
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            targets = [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            base = "." * node.level + (node.module or "")
+            full = [f"{base}.{alias.name}" for alias in node.names]
+            targets = [name if is_module(name) else base for name in full]
+        else:
+            continue
+        for target in targets:
+            yield Import(file, node.lineno, ast.unparse(node), target, node in tree.body)
+
+
+ALL_IMPORTS = [found for file in FILES for found in imports(file)]
+
+
+def room_of(dotted: str) -> str:
+    return dotted.removeprefix("hpctrain.").split(".")[0]
+
+
+def module_of(file: Path) -> str:
+    return ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+
+
+def fault_of(found: Import) -> str | None:
+    """Why this import does not go down; None if it does."""
+    if found.target.startswith("."):
+        return "relative import; write the full name"
+    if found.target == "hpctrain":
+        version = found.text in ("import hpctrain", "from hpctrain import __version__")
+        return None if version else "takes from the package what only its users may"
+    here, there = room_of(module_of(found.file)), room_of(found.target)
+    if here in (there, "hpctrain") or not found.target.startswith("hpctrain."):
+        return None  # hpctrain/__init__.py hands on what its users ask for
+    for room in (here, there):
+        if room not in ROOMS:
+            return f"{room} stands nowhere in ROOMS: give it its place in {Path(__file__).name}"
+    if ROOMS.index(there) < ROOMS.index(here):
+        return f"{there} stands above {here}: imports go down (ROOMS in {Path(__file__).name})"
+    if there == "transport" and ROOMS.index(here) > ROOMS.index("config"):
+        backends = {f"hpctrain.transport.{name}" for name in ("mpi", "threads", "hvd", "nccl")}
+        if backends & {found.target, found.target.rpartition(".")[0]}:
+            return "methods see a Communicator; what carries it is chosen above them"
+    return None
+
+
+def test_imports_go_down():
+    faults = [f"{found}\n    {fault}" for found in ALL_IMPORTS if (fault := fault_of(found))]
+    assert not faults, "\n".join(["", *faults])
+
+
+@pytest.mark.parametrize(
+    ("file", "target"),
+    [
+        ("errors.py", "hpctrain.cli"),
+        ("data/sources/idx.py", "hpctrain.models.cnn"),
+        ("exchange/dense.py", "hpctrain.transport.mpi"),
+        ("exchange/dense.py", "hpctrain.transport.mpi.communicator"),
+        ("exchange/dense.py", "hpctrain.sync"),
+        ("exchange/dense.py", ".buckets"),
+        ("runs/metrics/metrics_file.py", "hpctrain"),
+        ("runs/metrics/metrics_file.py", "hpctrain.attic"),
+    ],
+)
+def test_a_wrong_import_is_seen(file, target):
+    assert fault_of(Import(PACKAGE / file, 1, f"from {target} import anything", target))
+
+
+def test_no_import_runs_in_a_circle():
+    """Also not through TYPE_CHECKING or a function's body; only a table names what it builds."""
+    modules = {module_of(file) for file in FILES}
+    below: dict[str, list[Import]] = {module: [] for module in modules}
+    for found in ALL_IMPORTS:
+        built = found.file.name == "table.py" and not found.loads
+        if found.target in modules - {module_of(found.file), "hpctrain"} and not built:
+            below[module_of(found.file)].append(found)
+    done: set[str] = set()
+
+    def descend(module: str, way: list[Import]) -> None:
+        seen = [module_of(found.file) for found in way]
+        assert module not in seen, "\n".join(map(str, ["", *way[seen.index(module) :]]))
+        if module not in done:
+            for found in below[module]:
+                descend(found.target, [*way, found])
+            done.add(module)
+
+    for module in sorted(modules):
+        descend(module, [])
+
+
+def test_only_the_transport_knows_mpi4py_and_horovod():
+    allowed = {
+        "mpi4py": ("transport/mpi/", "transport/horovod_reducer.py"),
+        "horovod": ("transport/horovod_reducer.py",),
+    }
+    faults, seen = [], set()
+    for found in ALL_IMPORTS:
+        library = found.target.split(".")[0]
+        if library in allowed:
+            seen.add(library)
+            if not str(found.file.relative_to(PACKAGE)).startswith(allowed[library]):
+                faults.append(f"{found}\n    only {allowed[library]} import {library}")
+    assert not faults, "\n".join(["", *faults])
+    assert seen == set(allowed)
+
+
+def test_the_top_of_the_package_is_small():
+    names = {file.relative_to(PACKAGE).parts[0].removesuffix(".py") for file in FILES}
+    assert names == {*ROOMS, "__init__"}
+    assert len(names) <= MOST_NAMES
+
+
+def test_functions_are_short():
+    long = []
+    for file in FILES:
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.FunctionDef):
+                body = node.body[1:] if ast.get_docstring(node) else node.body
+                lines = (node.end_lineno or 0) - body[0].lineno + 1 if body else 0
+                if lines > MOST_LINES:
+                    long.append(
+                        f"{file.relative_to(ROOT)}:{node.lineno}: {node.name}, {lines} lines"
+                    )
+    assert not long, f"at most {MOST_LINES}: " + "; ".join(long)
+
+
+def test_an_installation_has_every_room():
+    """What setuptools finds by itself: folders with an __init__.py."""
+    assert not {f.parent for f in FILES if not (f.parent / "__init__.py").exists()}
+
+
+def test_no_room_of_leftovers():
+    words = {"utils", "util", "helpers", "common", "misc"}
+    assert not [file for file in FILES if words & {file.stem, file.parent.name}]
+
+
+def test_the_loop_does_not_know_methods_by_name():
+    """Rule 1: what a run chose is decided where things are assembled, never inside the loop."""
+    for node in ast.walk(ast.parse((PACKAGE / "loop.py").read_text())):
+        if isinstance(node, ast.Compare):
+            names = {part.attr for part in ast.walk(node) if isinstance(part, ast.Attribute)}
+            assert "kind" not in names, f"loop.py:{node.lineno} asks for a kind"
+
+
+PROBE = """
+import json, shlex, sys, time
+from hpctrain.cli.main import run_command_line
+code = 0
+for command in sys.argv[1:]:
+    sys.argv = ["hpctrain", *shlex.split(command)]
+    try:
+        code = code or run_command_line(sys.argv[1:])
+    except SystemExit as leaving:
+        code = code or leaving.code
+spent_s = time.process_time()
+loaded = sorted({name.split(".")[0] for name in sys.modules})
+numbers = {str(number): number for number in range(100_000)}
+slow = max(1.0, (time.process_time() - spent_s) / 0.023)  # beside other processes everything is
+answer = {"code": code or 0, "loaded": loaded, "seconds": spent_s / slow}
+print(json.dumps(answer), file=sys.stderr)
+"""
+ONE_STEP = """
+import sys, torch, hpctrain
+from hpctrain.exchange import Dense
+model = torch.nn.Linear(4, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+hpctrain.attach(model, optimizer, exchange=Dense())
+model(torch.ones(3, 4)).sum().backward()
+optimizer.step()
+print(*(m.__file__ for n, m in sys.modules.items() if n.partition(".")[0] == "hpctrain"))
+"""
+
+
+@pytest.fixture
+def run_folder(tmp_path: Path) -> Path:
+    """A finished run, as far as `status`, `stop` and `logs` look."""
+    status = Status(
+        state="complete",
+        step=10,
+        samples=960,
+        epoch=1.0,
+        attempt=1,
+        exit_code=0,
+        pid=1,
+        pid_start=1,
+        host=socket.gethostname(),
+        job_id=None,
+        updated_s=time.time(),
+    )
+    (tmp_path / "status.json").write_text(status.to_json())
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs" / "rank-00000.log").write_text("a line\n")
+    return tmp_path
+
+
+def answer_of(*commands: str) -> dict[str, Any]:
+    """Exit code, top-level modules and processor time of commands, started as from a shell."""
+    done = subprocess.run(
+        [sys.executable, "-c", PROBE, *commands],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=120,
+    )
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stderr.splitlines()[-1])
+
+
+def loaded_by(*commands: str) -> tuple[int, set[str]]:
+    answer = answer_of(*commands)
+    return answer["code"], set(answer["loaded"])
+
+
+@pytest.mark.parametrize("command", ["--help", "train --help", "diversity --help", "--version"])
+def test_help_loads_next_to_nothing(command):
+    code, loaded = loaded_by(command)
+    assert code == 0
+    assert not loaded & {"mpi4py", "horovod", "torch", "numpy", "sklearn"}
+
+
+def test_commands_of_a_login_node_load_no_mpi():
+    code, loaded = loaded_by("check", "config", "schema")
+    assert code == 0
+    assert not loaded & {"mpi4py", "horovod", "torch"}
+
+
+@pytest.mark.parametrize(
+    "command", ["check", "config", "submit --scheduler=pbs --nodes=2 --time=1h --dry-run"]
+)
+def test_a_configuration_is_read_without_torch_and_at_once(command):
+    """A login node's disk takes a minute for torch."""
+    answer = answer_of(command)
+    assert not {"torch", "numpy"} & set(answer["loaded"])
+    assert answer["seconds"] < 0.5 or any(answer_of(command)["seconds"] < 0.5 for _ in range(4))
+
+
+def test_an_attached_model_loads_what_it_uses():
+    done = subprocess.run(
+        [sys.executable, "-c", ONE_STEP],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=120,
+    )
+    files = [Path(name) for name in done.stdout.split()]
+    lines = sum(len(file.read_text().splitlines()) for file in files)
+    assert len(files) <= 90
+    assert lines <= 12_000
+
+
+@pytest.mark.parametrize(
+    ("command", "code"), [("status", 0), ("logs", 0), ("stop", 2), ("watch --once", 0)]
+)
+def test_commands_about_a_run_load_neither_mpi_nor_torch(command, code, run_folder):
+    found, loaded = loaded_by(f"{command} {run_folder}")
+    assert found == code
+    assert not loaded & {"mpi4py", "horovod", "torch"}
+
+
+def test_looking_at_a_machine_loads_no_torch():
+    """`doctor` and `topology` then start on thousands of ranks in a moment."""
+    code = "import sys, hpctrain.doctor.topology_command; sys.exit('torch' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
+
+
+def test_importing_the_package_loads_neither_mpi_nor_torch():
+    code = "import hpctrain, sys; hpctrain.submit; print(*{n.split('.')[0] for n in sys.modules})"
+    done = subprocess.run(
+        [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True
+    )
+    assert not set(done.stdout.split()) & {"mpi4py", "horovod", "torch"}
+
+
+def test_what_is_offered_loads_no_mpi_before_it_starts_it():
+    """Lightning asks a loaded MPI for the number of ranks, and one that has not started aborts."""
+    code = """
+import sys, hpctrain
+for name in hpctrain.__all__:
+    getattr(hpctrain, name)
+sys.exit("mpi4py.MPI" in sys.modules)
+"""
+    assert subprocess.run([sys.executable, "-c", code], cwd=ROOT).returncode == 0

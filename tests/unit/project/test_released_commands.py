@@ -1,0 +1,74 @@
+"""Command lines that released commits document are still understood."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+import typer
+
+from hpctrain.cli.main import app, run_command_line
+
+RELEASED = Path(__file__).parents[2] / "released"
+LINES = (RELEASED / "commands.txt").read_text().splitlines()[1:]
+
+SITE = """
+scheduler = "slurm"
+launcher = "srun"
+modules = ["gcc/12", "openmpi/4.1"]
+setup = [". /project/me/venv/bin/activate"]
+directives = ["--mem=0"]
+
+[environment]
+UCX_TLS = "rc,sm,self"
+"""
+
+
+def words_of(line: str) -> list[str]:
+    """What follows the last `hpctrain`, up to a redirection."""
+    words = shlex.split(line.partition(" > ")[0])
+    return words[len(words) - words[::-1].index("hpctrain") :]
+
+
+AT_ONCE = [
+    line
+    for line in LINES
+    if {"check", "config", "schema", "status", "submit"} & {*words_of(line)[:1]}
+]
+"""Need neither a launcher nor more than an instant."""
+
+
+@pytest.mark.parametrize("line", LINES)
+def test_command_and_options_are_known(line, capsys):
+    words = words_of(line)
+    # What follows `--`, or the script of `run --ddp`, is passed on to the script.
+    end = next((n for n, word in enumerate(words) if word in ("--", "train.py")), len(words))
+    assert run_command_line([*words[:end], "--help", *words[end:]]) == 0, capsys.readouterr()
+    assert "Usage: hpctrain" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("line", (RELEASED / "options.txt").read_text().splitlines())
+def test_no_option_of_a_command_is_gone(line):
+    words, _, options = line.partition(":")
+    command = typer.main.get_command(app)
+    for word in words.split():
+        command = command.commands[word]
+    known = {name for each in command.params for name in [*each.opts, *each.secondary_opts]}
+    assert {*options.split()} <= known
+
+
+@pytest.mark.parametrize("line", AT_ONCE)
+def test_it_runs(line, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(RELEASED / "dense-sgd" / "config.toml", "my.toml")
+    shutil.copytree(RELEASED / "dense-sgd", "runs/my")
+    Path("mycluster.toml").write_text(SITE)
+    Path("train.py").touch()
+    monkeypatch.setenv("HPCTRAIN_SITES", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))  # no scheduler of this place is asked
+    words = words_of(line)
+    dry = ["--dry-run"] if words[0] == "submit" and "--dry-run" not in words else []
+    assert run_command_line([words[0], *dry, *words[1:]]) == 0, capsys.readouterr()
+    assert capsys.readouterr().out

@@ -1,0 +1,48 @@
+"""Programs written for released commits still find what their documentation names."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+NAMES = Path(__file__).parents[2] / "released" / "names.txt"
+LIBRARIES = {f"hpctrain.callbacks.{name}": name for name in ("lightning", "transformers")}
+"""The optional library that a module imports."""
+
+
+def documented() -> dict[str, list[str]]:
+    """Names by module."""
+    found: dict[str, list[str]] = {}
+    for row in NAMES.read_text().splitlines():
+        module, _, names = row.partition(":")
+        if row and not row.startswith("#"):
+            found.setdefault(module, []).extend(names.split())
+    return found
+
+
+@pytest.mark.parametrize(("module", "names"), documented().items())
+def test_a_documented_name_can_be_imported(module, names):
+    if module in LIBRARIES and find_spec(LIBRARIES[module]) is None:
+        assert find_spec(module), f"{module} is gone"
+        pytest.skip(f"needs `pip install {LIBRARIES[module]}`")
+    found = importlib.import_module(module)
+    missing = [name for name in names if not hasattr(found, name)]
+    assert not missing, f"{module} no longer has {', '.join(missing)}"
+    parent, _, child = module.rpartition(".")
+    assert not parent or getattr(sys.modules[parent], child) is found, f"{parent} lacks {child}"
+
+
+def test_an_old_name_is_not_a_second_copy():
+    """Else a `State` from the old place would be no `State` at the new one."""
+    for module in documented():
+        if module not in LIBRARIES:
+            importlib.import_module(module)
+    loaded: dict[str, set[int]] = {}
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] == "hpctrain" and getattr(module, "__file__", None):
+            loaded.setdefault(module.__file__, set()).add(id(module))
+    assert [file for file, copies in loaded.items() if len(copies) > 1] == []

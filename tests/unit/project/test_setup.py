@@ -1,0 +1,533 @@
+"""The parts of set-up that need no network: tools/*.py, tools/setup, tools/launch."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import time
+from itertools import chain
+from pathlib import Path
+
+import pytest
+import setup
+
+from hpctrain.cli.horovod import horovod
+from hpctrain.launch.install import command_runner as steps
+from hpctrain.launch.install import cuda_detection, horovod_build, mpi_detection
+from hpctrain.launch.install.command_runner import SetupError
+from tests import needs
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+ROOT = Path(__file__).resolve().parents[3]
+LAUNCH = ROOT / "tools" / "launch"
+
+
+def program(folder: Path, name: str, text: str = "exit 0") -> Path:
+    """An executable shell script."""
+    folder.mkdir(exist_ok=True)
+    path = folder / name
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+    return path
+
+
+# Which MPI
+
+
+def test_complete_mpi_on_path_is_the_site_s(tmp_path):
+    mpirun = program(tmp_path / "bin", "mpirun")
+    mpicxx = program(tmp_path / "bin", "mpicxx")
+    site, note = mpi_detection.find(tmp_path / ".venv", str(tmp_path / "bin"))
+    assert site == mpi_detection.SiteMpi(mpirun, mpicxx)
+    assert note == ""
+    before = site.identity()
+    program(tmp_path / "bin", "mpicxx", "echo upgraded in place")
+    assert site.identity() != before
+
+
+def test_mpi_of_the_own_environment_is_not_the_site_s(tmp_path):
+    for name in ("mpirun", "mpicxx"):
+        program(tmp_path / "bin", name)
+    assert mpi_detection.find(tmp_path, str(tmp_path / "bin")) == (None, "")
+
+
+def test_launcher_without_compiler_is_said(tmp_path):
+    program(tmp_path / "bin", "mpirun")
+    site, note = mpi_detection.find(tmp_path / ".venv", str(tmp_path / "bin"))
+    assert site is None
+    assert "no mpicxx beside it" in note
+
+
+def test_compiler_without_launcher_is_said(tmp_path):
+    program(tmp_path / "bin", "mpicxx")
+    site, note = mpi_detection.find(tmp_path / ".venv", str(tmp_path / "bin"))
+    assert site is None
+    assert "neither mpirun nor mpiexec beside it" in note
+
+
+def test_broken_mpi_compiler_is_refused(tmp_path):
+    broken = program(tmp_path / "bin", "mpicxx", "echo no licence >&2; exit 3")
+    with pytest.raises(SetupError, match="no licence"):
+        mpi_detection.version_of_compiler(broken, os.environ)
+
+
+@pytest.mark.parametrize(
+    ("text", "version"),
+    [
+        ("Open MPI v5.0.11, package: Open MPI user@host Distribution\n", "Open MPI v5.0.11"),
+        ("MPICH Version:      5.0.2\nMPICH Release date: today\n", "MPICH Version: 5.0.2"),
+        ("", ""),
+    ],
+)
+def test_library_version(text, version):
+    assert mpi_detection.library_version(text) == version
+
+
+# Horovod
+
+
+def nvcc(folder: Path, text: str) -> dict[str, str]:
+    """An environment whose nvcc does this."""
+    program(folder, "nvcc", text)
+    return {"PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+
+
+def test_horovod_is_for_gpus_where_a_whole_toolkit_is_found(tmp_path):
+    env = nvcc(tmp_path / "bin", f"echo '#$ TOP={tmp_path}/cuda/bin/..' >&2")
+    name, settings = cuda_detection.choose("13.0", env)
+    assert name == "nccl"
+    assert settings["HOROVOD_GPU_OPERATIONS"] == "NCCL"
+    assert settings["HOROVOD_CUDA_HOME"] == settings["CUDA_HOME"] == str(tmp_path / "cuda")
+
+
+def test_horovod_is_for_host_memory_where_half_a_toolkit_is_found(tmp_path, capsys):
+    fault = "probe.cu:2:10: fatal error: nccl.h: No such file or directory"
+    env = nvcc(tmp_path, f"echo '{fault}' >&2; exit 1")
+    assert cuda_detection.choose("13.0", env) == ("host", None)
+    assert fault in capsys.readouterr().out
+
+
+def test_toolkit_is_tried_with_torch_s_version_and_nccl(tmp_path):
+    env = nvcc(tmp_path, f'cat probe.cu > "{tmp_path}/seen"; echo "$@" >> "{tmp_path}/seen"')
+    cuda_detection.find("12.8", env | {"HOROVOD_NCCL_HOME": "/opt/nccl"})
+    seen = (tmp_path / "seen").read_text()
+    assert "CUDART_VERSION / 1000 != 12\n" in seen
+    assert "-I/opt/nccl/include -L/opt/nccl/lib probe.cu -lnccl" in seen
+
+
+def test_torch_without_cuda_and_a_site_s_choice_ask_no_nvcc(tmp_path):
+    env = nvcc(tmp_path, f'touch "{tmp_path}/asked"')
+    assert cuda_detection.choose(None, env) == ("", None)
+    assert cuda_detection.choose("13.0", env | {"HOROVOD_GPU": "ROCM"}) == ("", {})
+    assert not (tmp_path / "asked").exists()
+
+
+def source_tree(folder: Path, standard: str) -> Path:
+    for name in ("CMakeLists.txt", "horovod/torch/CMakeLists.txt"):
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"project(horovod CXX)\nset(CMAKE_CXX_STANDARD {standard})\n")
+    torch = folder / "cmake" / "Modules" / "FindPytorch.cmake"
+    torch.parent.mkdir(parents=True, exist_ok=True)
+    torch.write_text("print(True if ((torch.version.cuda is not None) and ...) else False)")
+    return folder
+
+
+@pytest.mark.parametrize("gpus", [True, False])
+@pytest.mark.parametrize("own_mpi", [True, False])
+def test_patch(tmp_path, own_mpi, gpus):
+    source = source_tree(tmp_path, "14")
+    horovod_build.patch(source, own_mpi, gpus)
+    for name in ("CMakeLists.txt", "horovod/torch/CMakeLists.txt"):
+        assert "set(CMAKE_CXX_STANDARD 17)" in (source / name).read_text()
+    text = (source / "CMakeLists.txt").read_text()
+    assert text.startswith("project(horovod CXX)\n")
+    assert ("$ORIGIN/../../../.." in text) is own_mpi
+    assert f"USE_LINK_PATH {'OFF' if own_mpi else 'ON'}" in text
+    assert ("set(CMAKE_CUDA_COMPILER NOTFOUND)" in text) is not gpus
+    torch = (source / "cmake" / "Modules" / "FindPytorch.cmake").read_text()
+    assert ("torch.version.cuda" in torch) is gpus
+
+
+def test_patch_that_does_not_fit_is_refused(tmp_path):
+    with pytest.raises(SetupError, match="0 times instead of once"):
+        horovod_build.patch(source_tree(tmp_path, "20"), own_mpi=True, gpus=False)
+
+
+def test_unknown_source_archive_is_refused(tmp_path):
+    archive = tmp_path / "horovod-0.28.1.tar.gz"
+    with tarfile.open(archive, "w:gz") as tar:
+        tar.add(source_tree(tmp_path / "horovod-0.28.1", "14"), "horovod-0.28.1")
+    with pytest.raises(SetupError, match="sha256"):
+        horovod_build.unpack(archive, tmp_path / "out")
+    assert not (tmp_path / "out").exists()
+
+
+def test_wheel_key_covers_what_the_library_depends_on(tmp_path):
+    def key(memory="", mpi="Open MPI v5.0.11", own=True, at="/opt/a/mpicxx", env=None, torch="2"):
+        return horovod_build.wheel_key(torch, memory, mpi, own, Path(at), env or {})
+
+    keys = [
+        key(),
+        key(torch="2.12.0"),
+        key(memory="host"),
+        key(memory="nccl"),
+        key(mpi="Open MPI v4.1.4"),
+        key(own=False),
+        key(own=False, at="/opt/b/mpicxx"),
+        key(env={"HOROVOD_GPU": "CUDA"}),
+    ]
+    assert len(set(keys)) == len(keys)
+    assert key(at="/opt/b/mpicxx") == key()  # an own MPI is found beside the packages
+    assert key(env={"HOROVOD_FUSION_THRESHOLD": "0"}) == key()  # not a build setting
+    assert all(set(k) <= set("abcdefghijklmnopqrstuvwxyz0123456789._-") for k in keys)
+
+
+# Commands, locks, remedies
+
+
+def test_failed_command_shows_its_end_and_a_remedy(tmp_path):
+    commands = steps.Commands(tmp_path / "log", os.environ)
+    with pytest.raises(SetupError) as caught:
+        commands.run("installing x", ["sh", "-c", "echo No space left on device; exit 4"])
+    text = str(caught.value)
+    assert "installing x failed with code 4" in text
+    assert "| No space left on device" in text
+    assert "The disk or the quota is full" in text
+    assert str(tmp_path / "log") in text
+    assert caught.value.line.startswith("installing x failed with code 4: The disk or the quota")
+    assert "\n" not in caught.value.line
+
+
+@pytest.mark.parametrize(
+    ("output", "line"),
+    [
+        (
+            "a\nCMake Error at x.cmake:5 (message):\n  no MPI\nlast",
+            "CMake Error at x.cmake:5 (message): no MPI",
+        ),
+        ("x.cc:1:2: error:  what\nx.cc:9:2: error: more\nlast\n", "x.cc:1:2: error: what"),
+        ("first\n  last \n\n", "last"),
+        ("", "it printed nothing"),
+    ],
+)
+def test_the_line_that_says_most(output, line):
+    assert steps.telling_line(output) == line
+
+
+def test_a_command_that_reports_itself_is_quoted_when_it_fails(tmp_path):
+    commands = steps.Commands(tmp_path / "log", os.environ)
+    assert commands.talk(["sh", "-c", "echo a warning >&2"]) == ""
+    assert commands.talk(["sh", "-c", "echo no cmake >&2; exit 1"]) == "no cmake"
+    assert commands.talk(["sh", "-c", "kill -9 $$"]) == "sh ended with code -9"
+
+
+def fail_to_build(monkeypatch, folder: Path, text: str) -> dict[str, str]:
+    """What set-up remembers when `.venv/bin/python` is this script."""
+    program(folder / "bin", "python", text)
+    monkeypatch.setattr(setup, "VENV", folder)
+    monkeypatch.setattr(setup, "BIN", folder / "bin")
+    stamps = setup.Stamps()
+    setup.add_horovod(stamps, steps.Commands(folder / "log", os.environ))
+    return json.loads((folder / setup.STAMPS).read_text())
+
+
+def test_why_horovod_is_missing_is_remembered(tmp_path, monkeypatch):
+    found = fail_to_build(monkeypatch, tmp_path, "echo compiling Horovod failed >&2; exit 1")
+    assert found == {"no horovod": "compiling Horovod failed"}
+    monkeypatch.setattr(needs.sys, "prefix", str(tmp_path))
+    monkeypatch.setattr(needs.importlib.util, "find_spec", lambda name: None)
+    assert needs.why_no_horovod() == "Horovod is not installed: compiling Horovod failed"
+
+
+def test_slow_command_is_ended_with_its_children(tmp_path):
+    commands = steps.Commands(tmp_path / "log", os.environ)
+    script = f"sleep 60 & echo $! > {tmp_path}/pid; wait"
+    with pytest.raises(SetupError, match="not done after 1 s"):
+        commands.run("waiting", ["sh", "-c", script], limit_s=1)
+    assert_gone(int((tmp_path / "pid").read_text()))
+
+
+def assert_gone(pid: int) -> None:
+    for _ in range(100):
+        try:
+            state = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0]
+        except FileNotFoundError:
+            return
+        if state == "Z":
+            return
+        time.sleep(0.05)
+    raise AssertionError(f"process {pid} is still there")
+
+
+HOLD_LOCK = """
+import sys, time
+from pathlib import Path
+sys.path.insert(0, sys.argv[1])
+from hpctrain.launch.install import command_runner as steps
+with steps.locked(Path(sys.argv[2]), "set-up"):
+    print("held", flush=True)
+    time.sleep(60)
+"""
+
+
+def test_lock_excludes_a_second_run_and_ends_with_the_process(tmp_path, capsys):
+    path = tmp_path / "lock"
+    command = [sys.executable, "-c", HOLD_LOCK, ROOT, path]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as holder:
+        assert holder.stdout.readline() == "held\n"
+        second = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+        assert "waiting for it" in second.stdout.readline()
+        holder.send_signal(signal.SIGKILL)
+        assert second.stdout.readline() == "held\n"
+        second.kill()
+        second.communicate()
+
+
+def test_no_compiler_is_said_with_a_remedy(tmp_path):
+    with pytest.raises(SetupError, match=r"no C\+\+ compiler found(.|\n)*install g\+\+"):
+        steps.check_compiler({"PATH": str(tmp_path)})
+
+
+def test_old_compiler_is_said(tmp_path):
+    program(tmp_path, "c++", "echo unknown option -std=c++17 >&2; exit 1")
+    with pytest.raises(SetupError, match=r"does not compile C\+\+17(.|\n)*unknown option"):
+        steps.check_compiler({"PATH": str(tmp_path)})
+
+
+def test_environment_of_commands_leaks_nothing(monkeypatch, tmp_path):
+    monkeypatch.setenv("PYTHONPATH", "/site/modules")
+    monkeypatch.setenv("MAKEFLAGS", "w -- CXX=x")
+    monkeypatch.setenv("MPI4PY_MPIABI", "")
+    env = steps.clean_environment(tmp_path)
+    assert not {"PYTHONPATH", "MAKEFLAGS", "MPI4PY_MPIABI"} & env.keys()
+    assert env["PATH"].split(os.pathsep)[0] == str(tmp_path)
+
+
+def copy_of_tools(tmp_path: Path) -> Path:
+    shutil.copytree(ROOT / "tools", tmp_path / "tools")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    (tmp_path / "hpctrain").symlink_to(ROOT / "hpctrain")
+    return tmp_path / "tools"
+
+
+def test_setup_needs_only_the_standard_library():
+    code = "import setup, hpctrain.launch.install.horovod_build"
+    subprocess.run([sys.executable, "-S", "-c", code], cwd=ROOT / "tools", check=True)
+
+
+def test_horovod_without_pip_is_refused_with_the_remedy(monkeypatch):
+    monkeypatch.setattr(horovod_build.importlib.util, "find_spec", lambda name: None)
+    monkeypatch.setattr(steps, "end_on_sigterm", lambda: None)
+    with pytest.raises(SetupError, match="has no pip(.|\n)*-m ensurepip") as caught:
+        horovod()
+    assert caught.value.exit_code == 69
+
+
+def test_horovod_in_a_read_only_environment_is_refused_before_it_compiles(monkeypatch):
+    monkeypatch.setattr(horovod_build.os, "access", lambda path, mode: False)
+    with pytest.raises(SetupError, match="cannot write to(.|\n)*--system-site-packages"):
+        horovod_build.install_horovod()
+
+
+def test_setup_without_a_compiler_changes_nothing(tmp_path):
+    tools = copy_of_tools(tmp_path)
+    (tmp_path / "bin").mkdir()
+    for name in ("sh", "dirname", "uname"):
+        (tmp_path / "bin" / name).symlink_to(shutil.which(name))
+    done = subprocess.run(
+        [tools / "setup"],
+        env={"PATH": str(tmp_path / "bin"), "PYTHON": sys.executable, "HOME": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert done.stderr.startswith("setup: no C++ compiler found")
+    assert not (tmp_path / ".venv").exists()
+
+
+def test_setup_leaves_an_environment_of_somebody_else_alone(tmp_path):
+    tools = copy_of_tools(tmp_path)
+    (tmp_path / ".venv").mkdir()
+    (tmp_path / ".venv" / "mine").touch()
+    done = subprocess.run(
+        [tools / "setup"],
+        env={**os.environ, "PYTHON": sys.executable},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert "was not made by this set-up" in done.stderr
+    assert (tmp_path / ".venv" / "mine").exists()
+
+
+@pytest.mark.parametrize("said", [True, False], ids=["by its stamps", "by its place"])
+@pytest.mark.parametrize("arguments", [[], ["train"]])
+def test_setup_leaves_the_environment_of_another_checkout_alone(tmp_path, arguments, said):
+    """As in a git worktree whose .venv is a link to that of the first checkout."""
+    first, second = tmp_path / "first", tmp_path / "second"
+    for checkout in (first, second):
+        checkout.mkdir()
+        copy_of_tools(checkout)
+    shared = tmp_path / "disk" if said else first / ".venv"
+    (shared / "bin").mkdir(parents=True)
+    (shared / "bin" / "python").touch()
+    stamps = {"environment": "of the first", **({"checkout": str(first)} if said else {})}
+    (shared / "hpctrain-setup.json").write_text(json.dumps(stamps))
+    (second / ".venv").symlink_to(shared)
+    done = subprocess.run(
+        [second / "tools" / "setup", *arguments],
+        env={**os.environ, "PYTHON": sys.executable},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert f"the environment of another checkout, {first}" in done.stderr
+    assert (shared / "bin" / "python").exists()
+    assert json.loads((shared / "hpctrain-setup.json").read_text()) == stamps
+
+
+def test_an_environment_may_be_a_link_to_another_disk(tmp_path, monkeypatch):
+    place, link = tmp_path / "disk", tmp_path / ".venv"
+    place.mkdir()
+    link.symlink_to(place)
+    monkeypatch.setattr(setup, "VENV", link)
+
+    class Quick(steps.Commands):
+        def run(self, what, command):
+            super().run(what, [*command, "--without-pip"])
+
+    setup.make_environment(Quick(tmp_path / "log", {**os.environ}))
+    assert (place / "bin" / "python").exists()
+    assert link.is_symlink()
+
+
+def test_setup_runs_on_linux_only(tmp_path):
+    program(tmp_path / "bin", "uname", "echo Darwin")
+    done = subprocess.run(
+        [copy_of_tools(tmp_path) / "setup"],
+        env={"PATH": f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert "hpctrain runs on Linux, and this is Darwin" in done.stderr
+
+
+def test_setup_without_a_python_that_fits(tmp_path):
+    tools = copy_of_tools(tmp_path)
+    old = program(tmp_path / "bin", "python3", "exit 1")  # what a version check would answer
+    done = subprocess.run(
+        [tools / "setup"],
+        env={**os.environ, "PYTHON": str(old)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 1
+    assert "no Python 3.10 to 3.14 found" in done.stderr
+
+
+# tools/launch
+
+
+def launch(tmp_path: Path, ranks: str, version: str, **variables: str) -> list[str]:
+    """What tools/launch would start with an mpirun of this version, and with which variables."""
+    tools = copy_of_tools(tmp_path)
+    names = "OMP_NUM_THREADS OMPI_MCA_mpi_yield_when_idle PRTE_ALLOW_RUN_AS_ROOT"
+    program(
+        tmp_path / "bin",
+        "mpirun",
+        f"""if [ "$1" = --version ]; then echo "{version}"; exit; fi
+printf '%s\\n' "$@"
+for name in {names}; do eval "printf '%s=%s\\n' $name \\"\\$$name\\""; done""",
+    )
+    drop = ("OMP_", "OMPI_", "PRTE_", "SLURM_", "PBS_", "LSB_")
+    env = {k: v for k, v in os.environ.items() if not k.startswith(drop)}
+    env["PATH"] = f"{tmp_path / 'bin'}{os.pathsep}{env['PATH']}"
+    done = subprocess.run(
+        [tools / "launch", ranks, "--", "prog", "an argument"],
+        env={**env, **variables},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    return done.stdout.splitlines()
+
+
+def test_launch_with_open_mpi(tmp_path):
+    lines = launch(tmp_path, "500", "mpirun (Open MPI) 5.0.11")
+    assert lines[:6] == ["--oversubscribe", "--bind-to", "none", "-n", "500", "prog"]
+    assert lines[6] == "an argument"
+    assert "OMP_NUM_THREADS=1" in lines
+    assert "OMPI_MCA_mpi_yield_when_idle=1" in lines
+    assert f"PRTE_ALLOW_RUN_AS_ROOT={'1' if os.getuid() == 0 else ''}" in lines
+
+
+def test_launch_keeps_what_the_caller_set(tmp_path):
+    lines = launch(
+        tmp_path,
+        "1",
+        "mpirun (Open MPI) 4.1.4",
+        OMP_NUM_THREADS="3",
+        OMPI_MCA_mpi_yield_when_idle="0",
+        SLURM_JOB_ID="7",
+    )
+    assert lines[:4] == ["--bind-to", "none", "-n", "1"]  # a batch job's slots are respected
+    assert "OMP_NUM_THREADS=3" in lines
+    assert "OMPI_MCA_mpi_yield_when_idle=0" in lines
+
+
+def test_launch_with_mpich(tmp_path):
+    assert launch(tmp_path, "2", "HYDRA build details:")[:4] == ["-n", "2", "prog", "an argument"]
+
+
+@pytest.mark.parametrize("arguments", [[], ["2"], ["2", "prog"], ["2", "--"]])
+def test_launch_usage(arguments):
+    done = subprocess.run([LAUNCH, *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 2
+    assert "usage: tools/launch N -- COMMAND" in done.stderr
+
+
+@pytest.mark.parametrize("script", ["setup", "launch"])
+def test_scripts_are_executable(script):
+    assert os.access(ROOT / "tools" / script, os.X_OK)
+
+
+def test_every_pinned_package_is_exact():
+    for lock in (ROOT / "tools" / "lock").glob("*.txt"):
+        for line in lock.read_text().splitlines():
+            if line and not line.startswith("#"):
+                assert line.count("==") == 1 or "python_version" in line, f"{lock.name}: {line}"
+
+
+def test_every_package_of_the_project_is_pinned():
+    """One that is not would be missing from .venv, which is made from the lock alone."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    named = [*project["dependencies"], *chain(*project["optional-dependencies"].values())]
+    locks = "\n".join(lock.read_text() for lock in (ROOT / "tools" / "lock").glob("*.txt"))
+    pinned = set(re.findall(r"^([\w-]+)==", locks, re.MULTILINE))
+    assert {re.split(r"[<>=;]", one)[0] for one in named} <= pinned
+
+
+def test_every_make_target_that_pages_name_exists():
+    targets = set(re.findall(r"^([a-z-]+):.*##", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+    code = r"(?:`|^)make ([a-z-]+)"  # in a sentence, and as a line of its own
+    named = {name for page in pages for name in re.findall(code, page.read_text(), re.MULTILINE)}
+    assert {"demo", "setup", "test"} <= named
+    assert named <= targets

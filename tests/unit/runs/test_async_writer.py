@@ -1,0 +1,115 @@
+"""File work beside the training: order, once, errors, and that nobody waits."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from hpctrain.runs.lock.lease import ClaimLost
+from hpctrain.runs.metrics.async_writer import Writer
+from hpctrain.runs.metrics.jsonl import read
+from hpctrain.runs.metrics.metrics_file import Recorder
+
+
+def free() -> None:
+    """The folder is ours."""
+
+
+def test_work_is_done_in_order_and_never_waited_for():
+    began, go_on, done = threading.Event(), threading.Event(), []
+
+    def slow():
+        began.set()
+        assert go_on.wait(30)
+        done.append("slow")
+
+    def first():
+        done.append("first")
+
+    def second():
+        done.append("second")
+
+    with Writer(free) as writer:
+        writer.ask(slow)
+        assert began.wait(30)
+        for _ in range(1000):
+            writer.ask(first)
+            writer.ask(second)
+        assert done == [], "asked 2,000 times while a file stands still"
+        go_on.set()
+        writer.wait()
+        assert done == ["slow", "first", "second"], "what was asked again and again is done once"
+        writer.ask(first)
+    assert done[3:] == ["first"], "leaving waits for the rest"
+
+
+def test_who_waits_does_not_wait_for_what_others_ask_meanwhile():
+    """On a slow file system a training loop asks faster than files are written."""
+    ended = threading.Event()
+    with Writer(free) as writer:
+
+        def ask_again():
+            if not ended.is_set():
+                writer.ask(ask_again)
+
+        writer.ask(ask_again)
+        for _ in range(20):
+            writer.wait()
+        ended.set()
+
+
+def test_an_error_reaches_who_asks_next_and_the_rest_is_still_written():
+    done = []
+
+    def fails():
+        raise ValueError("planted")
+
+    writer = Writer(free).__enter__()
+    writer.ask(fails)
+    with pytest.raises(ValueError, match="planted"):
+        writer.wait()
+    with pytest.raises(ValueError, match="planted"):
+        writer.ask(lambda: done.append("status"))
+    with pytest.raises(ValueError, match="planted"):
+        writer.__exit__(None, None, None)
+    assert done == ["status"]
+
+
+def test_a_folder_that_is_lost_gets_nothing_more(tmp_path):
+    lost = threading.Event()
+
+    def hold():
+        if lost.is_set():
+            raise ClaimLost("taken")
+
+    def train(path):
+        writer = Writer(hold)
+        with Recorder(path, ask=writer.ask) as recorder, writer:
+            recorder.write("note", 1, text="mine")
+            writer.wait()
+            lost.set()
+            recorder.write("note", 2, text="too late")
+
+    with pytest.raises(ClaimLost):
+        train(tmp_path / "metrics.jsonl")
+    assert [line["text"] for line in read(tmp_path / "metrics.jsonl")] == ["mine"]
+
+
+def test_lines_wait_while_the_claim_cannot_be_renewed(tmp_path, caplog):
+    down = threading.Event()
+
+    def hold():
+        if down.is_set():
+            raise OSError(5, "Input/output error")
+
+    writer, path = Writer(hold), tmp_path / "metrics.jsonl"
+    with Recorder(path, ask=writer.ask) as recorder, writer:
+        down.set()
+        recorder.write("note", 1, text="a")
+        writer.wait()
+        assert path.read_bytes() == b""
+        assert "not renewed" in caplog.text
+        down.clear()
+        recorder.write("note", 2, text="b")
+    assert path.read_bytes().count(b"\n") == 2

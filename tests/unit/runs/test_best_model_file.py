@@ -1,0 +1,92 @@
+"""The best model reaches the disk, also where that is full when it is found."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import types
+
+import pytest
+from recorded import lines
+from safetensors.torch import load_file
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.errors import WriteError
+from hpctrain.runs.metrics import run_logger
+from hpctrain.runs.status import read_status
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import RankError, run_threads
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    """Takes no best model while `free` is False; evaluations get worse from the first one on."""
+    made, write = types.SimpleNamespace(free=True, tries=0), run_logger.write_model
+
+    def write_where_free(tensors, out):
+        made.tries += 1
+        if not made.free:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        write(tensors, out)
+
+    users = types.ModuleType("users")
+    users.worse = lambda outputs, targets: {"score": -outputs.norm().item()}
+    monkeypatch.setitem(sys.modules, "users", users)
+    monkeypatch.setattr(run_logger, "write_model", write_where_free)
+    return made
+
+
+def train(folder, resume="never", **checkpoint):
+    tree = {
+        "data": {"kind": "digits"}, "model": {"kind": "logistic"}, "lr": {"base": 0.1},
+        "batch": {"batch_global": 64}, "train": {"steps": 12}, "record": {"progress": "none"},
+        "checkpoint": checkpoint,
+        "evaluate": {
+            "every_epochs": 0, "every_steps": 3, "metrics": "users:worse", "keep_best": "score",
+        },
+    }  # fmt: skip
+    options = Options(out=folder, resume=resume)
+    try:
+        run_threads(1, lambda comm: run_on(World(comm), from_mapping(tree), options))
+    except RankError as error:
+        raise error.__cause__ from None
+    return load_file(folder / "best.safetensors")
+
+
+def test_a_best_model_that_found_no_room_is_written_again(disk, tmp_path, monkeypatch):
+    expected = train(tmp_path / "whole")
+    assert lines(tmp_path / "whole", "eval")[-1]["best_step"] == 3
+    keep = run_logger.Journal.keep_best
+
+    def keep_on_a_full_disk(self, tensors):
+        disk.free = False
+        keep(self, tensors)
+        self._writer.wait()
+        disk.free = True
+
+    monkeypatch.setattr(run_logger.Journal, "keep_best", keep_on_a_full_disk)
+    disk.tries = 0
+    found = train(tmp_path / "full")
+    assert disk.tries == 2
+    assert all(found[name].equal(tensor) for name, tensor in expected.items())
+
+
+def test_no_checkpoint_is_ahead_of_a_best_model_that_is_not_on_disk(disk, tmp_path):
+    """Or a run that continues from it would never have that model again."""
+    expected = train(tmp_path / "whole")
+    disk.free = False
+    with pytest.raises(WriteError, match="No space left on device"):
+        train(tmp_path / "full", every_steps=4)
+    assert not list((tmp_path / "full/checkpoints").glob("step-*"))
+    disk.free = True
+    found = train(tmp_path / "full", "auto", every_steps=4)
+    assert all(found[name].equal(tensor) for name, tensor in expected.items())
+
+
+def test_a_run_whose_best_model_is_not_on_disk_is_not_complete(disk, tmp_path):
+    disk.free = False
+    with pytest.raises(WriteError, match=r"best\.safetensors is not written: No space left"):
+        train(tmp_path / "full", at_end=False)
+    assert read_status(tmp_path / "full").state == "failed"

@@ -1,0 +1,37 @@
+"""Runs are found in folders that several people share."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from hpctrain.runs.discovery import RECORD, recorded_runs, runs_below
+
+NOBODY = 65534
+
+
+@pytest.fixture
+def shared(tmp_path, monkeypatch):
+    """The working folder of somebody who may read one run of three."""
+    for name in ("closed", "mine", "secret"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / RECORD).touch()
+    tmp_path.chmod(0o755)
+    (tmp_path / "secret" / RECORD).chmod(0)
+    (tmp_path / "closed").chmod(0)
+    monkeypatch.chdir(tmp_path)
+    me = os.geteuid()
+    if me == 0:
+        os.seteuid(NOBODY)
+    yield
+    os.seteuid(me)
+    (tmp_path / "closed").chmod(0o755)
+
+
+@pytest.mark.usefixtures("shared")
+def test_folders_of_colleagues_that_are_closed_hide_no_other_run():
+    assert runs_below(Path(), RECORD) == [Path("mine"), Path("secret")]
+    assert recorded_runs(["."]) == ([Path("mine")], [Path("secret")])
+    assert recorded_runs(["*"]) == ([Path("mine")], [Path("closed"), Path("secret")])

@@ -1,0 +1,140 @@
+"""Whoever waits says after 10 s for what, and does not wait for ever."""
+
+from __future__ import annotations
+
+import ast
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import hpctrain
+from hpctrain.errors import WriteError
+from hpctrain.runs import io_timeout
+from hpctrain.runs.checkpoint.background_tasks import Jobs
+from hpctrain.runs.metrics.async_writer import Writer
+from hpctrain.trainer.builder import load_data
+from hpctrain.transport import node_heartbeat
+from hpctrain.transport.node_heartbeat import NodeWatch
+from hpctrain.transport.threads import run_threads
+
+PACKAGE = Path(hpctrain.__file__).parent
+WATCHED = {
+    "exchange/topk/bucket_pipeline.py",  # sums between ranks: trainer's watchdog looks after them
+    "transport/horovod_reducer.py",
+    "transport/mpi_reducer.py",
+    "transport/threads/scheduler.py",  # a tool of tests, which have a limit each
+    "transport/watchdog.py",  # its own thread, which sleeps for a heartbeat at most
+    "data/worker_processes.py",  # in the worker: it lives as long as its rank
+    "launch/sweep.py",  # a whole training
+    "cli/watch.py",  # as long as a person looks on
+    "analysis/publish.py",  # likewise
+}
+"""Files whose waits have their end elsewhere."""
+PROGRAMS = {f"subprocess.{name}" for name in ("run", "check_output", "check_call", "call")}
+WAITS = ("thread.join", "process.join", "communicate")
+
+
+@pytest.fixture
+def hurried(monkeypatch):
+    monkeypatch.setattr(io_timeout, "SAYS_AFTER_S", 0.05)
+    monkeypatch.setattr(io_timeout, "LONGEST_S", 0.2)
+
+
+def endless(source: str) -> Iterator[tuple[int, str]]:
+    """Lines that wait with no limit: for a program, for a thread, or asleep in a loop."""
+    lines = source.splitlines()
+
+    def text(node: ast.stmt) -> str:
+        return "\n".join(lines[node.lineno - 1 : node.end_lineno])
+
+    for part in ast.walk(ast.parse(source)):
+        if isinstance(part, ast.FunctionDef) and "sleep(" in (whole := text(part)):
+            timed = "monotonic()" in whole or "silent_s" in whole
+            for node in ast.walk(part):
+                if isinstance(node, ast.While) and "sleep(" in text(node) and not timed:
+                    yield node.lineno, "sleeps in a loop that looks at no clock"
+        if isinstance(part, ast.Call) and isinstance(part.func, ast.Attribute):
+            called, given = ast.unparse(part.func), {word.arg for word in part.keywords}
+            if called in PROGRAMS and "timeout" not in given:
+                yield part.lineno, f"{called} without a timeout"
+            if called.endswith(WAITS) and not (part.args or given):
+                yield part.lineno, f"{called}() without a limit"
+
+
+def test_no_wait_of_the_package_is_endless():
+    found = [
+        f"{name}:{line}: {what}"
+        for file in sorted(PACKAGE.rglob("*.py"))
+        if (name := file.relative_to(PACKAGE).as_posix()) not in WATCHED
+        for line, what in endless(file.read_text())
+    ]
+    assert not found, "\n".join(["", *found])
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "subprocess.run(['squeue'])",
+        "thread.join()",
+        "child.communicate()",
+        "while not path.exists(): time.sleep(1)",
+    ],
+)
+def test_an_endless_wait_is_seen(line):
+    assert list(endless(f"def f():\n    {line}\n"))
+
+
+def test_a_writer_whose_disk_hangs_says_so_and_ends(hurried, caplog):
+    hangs = threading.Event()
+    with Writer(lambda: None) as writer:
+        writer.ask(hangs.wait)
+        with pytest.raises(WriteError, match=r"^writing the record.*the file system does not ans"):
+            writer.wait()
+        hangs.set()
+    assert caplog.messages == ["still writing the record, the status and the like"]
+
+
+def test_a_save_whose_disk_hangs_says_so_and_ends(hurried, caplog):
+    hangs, jobs = threading.Event(), Jobs(0)
+    jobs.begin("writing the checkpoint of step 20", hangs.wait)
+    with pytest.raises(WriteError, match="^writing the checkpoint of step 20: not done after"):
+        jobs.join()
+    hangs.set()
+    jobs.join()
+    assert caplog.messages == ["still writing the checkpoint of step 20"]
+
+
+def test_a_start_whose_data_come_slowly_says_so(hurried, caplog):
+    def load(node, seed):
+        time.sleep(0.2)
+        return SimpleNamespace(train=[1], test=[], spec=SimpleNamespace(task="own"))
+
+    data = SimpleNamespace(load=load, described=lambda: 'kind = "idx"', in_pairs=lambda: data)
+    run = SimpleNamespace(data=data, model=None, seed=0)
+    run_threads(1, lambda comm: load_data(run, comm))
+    assert caplog.messages == ['still reading the data: kind = "idx"']
+
+
+def test_strangers_at_the_port_keep_no_node_from_being_watched(monkeypatch):
+    """They connect first and say nothing, or something else."""
+    monkeypatch.setattr(node_heartbeat, "_SAYS_SO_WITHIN_S", 0.05)
+    strangers = []
+    real = socket.create_server
+
+    def create(*arguments, **options):
+        server = real(("127.0.0.1", 0), backlog=8)
+        for text in (b"", b"GET / HTTP/1.0\r\n" + b" " * 40):
+            strangers.append(socket.create_connection(server.getsockname()))
+            strangers[-1].sendall(text)
+        return server
+
+    monkeypatch.setattr(socket, "create_server", create)
+    watches = run_threads(2, lambda comm: NodeWatch(comm, print, host="127.0.0.1"), node_of=[0, 1])
+    assert [(watch.note, len(watch._peers)) for watch in watches] == [("", 1), ("", 1)]
+    for one in [*watches, *strangers]:
+        one.close()

@@ -1,0 +1,330 @@
+"""Claims on a run folder: one holder at a time, also among processes, hosts and requeued jobs."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from hpctrain.errors import UsageError
+from hpctrain.runs.lock import lease, owner
+from hpctrain.runs.lock.lease import CLAIMS, ClaimLost, FolderTaken, Pace, newest, take
+from hpctrain.runs.lock.owner import Holder
+
+QUICK = Pace(beat_s=0.1, valid_s=0.05, silent_s=1.0, patience_s=0.5, look_s=0.02)
+CONTENDER = """
+import sys, time
+from pathlib import Path
+from hpctrain.runs.lock.lease import FolderTaken, Pace, take
+print("ready", flush=True)
+sys.stdin.readline()
+try:
+    lease = take(Path(sys.argv[1]), lambda text: None, pace=Pace(beat_s=0.1))
+except FolderTaken as error:
+    print("refused", error, flush=True)
+else:
+    print("took", lease.number, flush=True)
+    sys.stdin.readline()
+"""
+
+
+def contender(run: Path) -> subprocess.Popen:
+    """A process that takes `run` after a line on its standard input, and keeps it."""
+    root = Path(lease.__file__).parents[2]
+    child = subprocess.Popen(
+        [sys.executable, "-c", CONTENDER, str(run)], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        text=True, bufsize=1, env=os.environ | {"PYTHONPATH": str(root)},
+    )  # fmt: skip
+    assert child.stdout.readline() == "ready\n"
+    return child
+
+
+@pytest.fixture
+def elsewhere(monkeypatch):
+    """From here on this process is on another host."""
+
+    def move(host: str = "node2") -> None:
+        monkeypatch.setattr(owner.socket, "gethostname", lambda: host)
+
+    return move
+
+
+@pytest.fixture
+def said():
+    return []
+
+
+def in_job(job: str, **more: str) -> dict[str, str]:
+    return {"SLURM_JOB_ID": job, **more}
+
+
+def test_of_many_processes_one_gets_the_folder(tmp_path):
+    children = [contender(tmp_path) for _ in range(6)]
+    try:
+        for child in children:
+            child.stdin.write("go\n")
+        answers = [child.stdout.readline() for child in children]
+        assert sorted(answer.split()[0] for answer in answers) == ["refused"] * 5 + ["took"]
+        winner = children[[answer.startswith("took") for answer in answers].index(True)]
+        assert all(f"(process {winner.pid} on" in a for a in answers if a.startswith("refused"))
+        assert os.listdir(tmp_path / CLAIMS) == ["00000001"], "nothing is left of the others"
+    finally:
+        for child in children:
+            child.kill()
+            child.communicate()
+
+
+def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, said):
+    child = contender(tmp_path)
+    child.stdin.write("go\n")
+    assert child.stdout.readline() == "took 1\n"
+    with pytest.raises(FolderTaken, match=rf"still running \(process {child.pid} .*hpctrain stop"):
+        take(tmp_path, said.append)
+    child.send_signal(signal.SIGKILL)
+    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # dead, and not yet waited for
+    began_s = time.monotonic()
+    mine = take(tmp_path, said.append)
+    assert time.monotonic() - began_s < 5, "the pace of real runs listens for a minute"
+    assert (mine.number, said) == (2, [])
+    mine.release()
+    child.communicate()
+
+
+def test_release_lets_the_next_one_in(tmp_path, said):
+    for number in (1, 2, 3):
+        mine = take(tmp_path, said.append)
+        mine.hold()
+        assert mine.number == newest(tmp_path) == number
+        mine.release()
+    assert said == []
+
+
+def test_a_copy_of_a_claimed_folder_is_free_and_a_moved_one_is_not(tmp_path, said):
+    run, copy, moved = (tmp_path / name for name in ("run", "copy", "moved"))
+    first = take(run, said.append, pace=QUICK)
+    shutil.copytree(run, copy)
+    second = take(copy, said.append, pace=QUICK)
+    first.hold()
+    second.release()
+    run.rename(moved)
+    with pytest.raises(FolderTaken):
+        take(moved, said.append, pace=QUICK)
+
+
+def test_a_living_job_of_another_host_is_heard_and_named(tmp_path, said, elsewhere):
+    first = take(tmp_path, said.append, pace=QUICK, environment=in_job("12"))
+    elsewhere()
+    with pytest.raises(FolderTaken, match=r"still running \(process \d+ on .*, job 12\)"):
+        take(tmp_path, said.append, pace=replace(QUICK, silent_s=60.0))
+    assert len(said) == 1, "one sentence while it listens"
+    first.hold()
+    first.release()
+
+
+def test_a_silent_job_of_another_host_is_replaced_with_one_sentence(tmp_path, said, elsewhere):
+    first = take(tmp_path, said.append, pace=replace(QUICK, beat_s=1000.0))
+    elsewhere()
+    second = take(tmp_path, said.append, pace=QUICK)
+    assert second.number == 2
+    assert [text for text in said if "gave no sign of life for 1 s; this job takes over" in text]
+    with pytest.raises(ClaimLost, match=r"process \d+ on node2 has taken this run over") as caught:
+        first.hold()
+    assert caught.value.exit_code == 73
+    first.release()
+    second.hold()
+    second.release()
+
+
+def test_a_stop_counts_also_where_the_other_job_is_silent(tmp_path, elsewhere):
+    first = take(tmp_path, print, pace=replace(QUICK, beat_s=1000.0))
+    elsewhere()
+    with pytest.raises(UsageError, match="was asked to stop while this job waited"):
+        take(tmp_path, lambda text: (tmp_path / "STOP").touch(), pace=QUICK)
+    first.release()
+
+
+def test_a_batch_job_waits_for_a_living_one_to_end(tmp_path, said, elsewhere):
+    first = take(tmp_path, said.append, pace=QUICK, environment=in_job("12"))
+    elsewhere()
+    patient = replace(QUICK, patience_s=60.0, silent_s=60.0)
+    ending = threading.Thread(target=lambda: (wait_for(lambda: said), first.release()))
+    ending.start()
+    second = take(tmp_path, said.append, pace=patient, environment=in_job("13"))
+    ending.join()
+    assert second.number == 2
+    with pytest.raises(FolderTaken, match="job 13"):
+        take(tmp_path, said.append, pace=QUICK, environment=in_job("14"))
+    second.release()
+
+
+def test_a_job_that_waits_for_a_run_ends_when_a_person_stops_that(tmp_path, said, elsewhere):
+    first = take(tmp_path, said.append, pace=QUICK, environment=in_job("12"))
+    elsewhere()
+    patient = replace(QUICK, patience_s=60.0, silent_s=60.0)
+
+    def stop() -> None:
+        wait_for(lambda: said)
+        (tmp_path / "STOP").touch()
+        first.release()
+
+    person = threading.Thread(target=stop)
+    person.start()
+    with pytest.raises(UsageError, match="was asked to stop while this job waited"):
+        take(tmp_path, said.append, pace=patient, environment=in_job("13"))
+    person.join()
+    assert (tmp_path / "STOP").exists(), "the first job's script looks for it"
+    take(tmp_path, said.append, pace=QUICK, environment=in_job("14")).release()
+
+
+def wait_for(condition, limit_s: float = 30) -> None:
+    until = time.monotonic() + limit_s
+    while not condition():
+        assert time.monotonic() < until
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "at_once"),
+    [
+        (in_job("12"), in_job("12", SLURM_RESTART_COUNT="1"), True),
+        (in_job("12"), in_job("13", HPCTRAIN_SUCCEEDS="12"), True),
+        ({"PBS_JOBID": "7.server"}, {"PBS_JOBID": "7.server"}, True),
+        (in_job("12", SLURM_RESTART_COUNT="1"), in_job("12", SLURM_RESTART_COUNT="1"), False),
+        (in_job("12"), in_job("13", HPCTRAIN_SUCCEEDS="11"), False),
+        ({}, {}, False),
+    ],
+)
+def test_who_takes_over_at_once_on_another_host(tmp_path, said, elsewhere, before, after, at_once):
+    first = take(tmp_path, said.append, pace=QUICK, environment=before)
+    elsewhere()
+    if at_once:
+        second = take(tmp_path, said.append, pace=replace(QUICK, silent_s=60), environment=after)
+        with pytest.raises(ClaimLost):
+            first.hold()
+        second.hold()
+        second.release()
+        assert said == []
+    else:
+        with pytest.raises(FolderTaken):
+            take(tmp_path, said.append, pace=QUICK, environment=after)
+        first.hold()
+    first.release()
+
+
+def test_the_owner_itself_notices_without_writing(tmp_path, said, elsewhere):
+    first = take(tmp_path, said.append, pace=QUICK, environment=in_job("12"))
+    elsewhere()
+    second = take(tmp_path, said.append, environment=in_job("12", SLURM_RESTART_COUNT="1"))
+    wait_for(lambda: not first._thread.is_alive())
+    second.release()
+
+
+def test_contenders_who_end_the_same_claim_do_not_both_win(tmp_path, said, elsewhere):
+    take(tmp_path, said.append, pace=replace(QUICK, beat_s=1000.0))
+    elsewhere()
+    won, refused = [], []
+
+    def contend():
+        try:
+            won.append(take(tmp_path, said.append, pace=QUICK))
+        except FolderTaken:
+            refused.append(1)
+
+    threads = [threading.Thread(target=contend) for _ in range(8)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert (len(won), len(refused)) == (1, 7)
+    won[0].hold()
+    won[0].release()
+
+
+def test_an_old_view_of_the_folder_does_no_harm(tmp_path, said, monkeypatch):
+    """A node that sees no claims tries number 1 again, and is told by the server."""
+    take(tmp_path, said.append).release()
+    held = take(tmp_path, said.append)
+    monkeypatch.setattr(lease, "newest", lambda run: 0)
+    with pytest.raises(FolderTaken):
+        take(tmp_path, said.append)
+    held.release()
+    assert take(tmp_path, said.append).number == 3
+
+
+def test_an_owner_file_that_a_power_cut_emptied(tmp_path, said):
+    take(tmp_path, said.append, pace=replace(QUICK, beat_s=1000.0))
+    (tmp_path / CLAIMS / "00000001" / "owner.json").write_text("")
+    second = take(tmp_path, said.append, pace=QUICK)
+    assert second.number == 2
+    assert "an unknown host" in said[-1]
+    second.release()
+
+
+@pytest.mark.parametrize("taken", [["owner.json"], ["owner.json", "ended.json"]])
+def test_a_claim_that_a_purge_of_old_files_went_through_is_over(tmp_path, said, elsewhere, taken):
+    take(tmp_path, said.append, pace=replace(QUICK, beat_s=1000.0))
+    elsewhere()
+    take(tmp_path, said.append, pace=QUICK).release()
+    said.clear()
+    for claim in (tmp_path / CLAIMS).iterdir():
+        for name in taken:
+            (claim / name).unlink(missing_ok=True)
+    began_s = time.monotonic()
+    third = take(tmp_path, said.append)
+    assert third.number == 3
+    assert time.monotonic() - began_s < 5
+    assert [text.partition("its ")[2][:18] for text in said] == ["owner.json is gone"]
+    third.release()
+
+
+def test_a_living_job_without_its_owner_file_keeps_the_folder(tmp_path, said):
+    first = take(tmp_path, said.append, pace=QUICK)
+    (tmp_path / CLAIMS / "00000001" / "owner.json").unlink()
+    with pytest.raises(FolderTaken, match="still running .a process on an unknown host"):
+        take(tmp_path, said.append, pace=replace(QUICK, silent_s=60.0))
+    first.hold()
+    first.release()
+
+
+def test_a_claim_that_is_there_and_not_shown_is_waited_for_in_vain(tmp_path, said, monkeypatch):
+    monkeypatch.setattr(lease, "SAYS_AFTER_S", 0.1)
+    monkeypatch.setattr(lease, "_create", lambda run, number, me: False)
+    with pytest.raises(OSError, match="00000001"):
+        take(tmp_path, said.append, pace=QUICK)
+    assert said == [
+        f"{tmp_path}: waiting to see a claim that the file system has and does not show"
+    ]
+
+
+def test_a_folder_that_is_removed_during_a_run_is_named_as_such(tmp_path, said):
+    run = tmp_path / "run"
+    first = take(run, said.append, pace=QUICK)
+    run.rename(tmp_path / "elsewhere")
+    wait_for(lambda: not first._thread.is_alive())
+    with pytest.raises(ClaimLost, match="was removed or moved while this job wrote it"):
+        first.hold()
+
+
+def test_a_process_whose_start_is_unknown_is_not_taken_for_dead():
+    me = Holder.this()
+    assert replace(me, pid_start=None).alive() is None
+    assert replace(me, machine="").alive() is None
+
+
+def test_owners_are_written_whole(tmp_path):
+    me = Holder.this(in_job("12", SLURM_RESTART_COUNT="3"))
+    (tmp_path / "owner.json").write_text(me.to_json())
+    assert Holder.read(tmp_path / "owner.json") == me
+    assert json.loads(me.to_json())["restart"] == 3
+    assert Holder.read(tmp_path / "absent") is None
+    assert me.alive() is True
+    assert str(me).endswith(", job 12")

@@ -1,0 +1,101 @@
+"""The claimed run folder of a start: which one, what is removed, what the next start finds."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+
+from hpctrain.errors import UsageError, WriteError
+from hpctrain.runs.checkpoint import manifest
+from hpctrain.runs.lock.lease import ClaimLost, FolderTaken, take
+from hpctrain.runs.lock.open_run import ClaimedRun, claimed
+from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.threads import run_threads
+from hpctrain.transport.threads.scheduler import RankError
+from tests.unit.runs.test_run_folder import make_run
+
+Made = TypeVar("Made")
+
+
+def start(
+    out: Path | None, resume: str = "auto", inside: Callable[[ClaimedRun], None] = lambda run: None
+) -> Path:
+    """One start on two ranks; `inside` is called on rank 0 while it has the folder."""
+
+    def rank_main(comm):
+        with claimed("x", out, resume, comm) as run:
+            if comm.rank == 0:
+                run.folder.begin("", {})
+                inside(run)
+            return run.folder.path
+
+    paths = on_ranks(2, rank_main)
+    assert paths[0] == paths[1]
+    return paths[0]
+
+
+def on_ranks(size: int, rank_main: Callable[[Communicator], Made]) -> list[Made]:
+    """Run on threads; what a rank raises comes out as it was."""
+    try:
+        return run_threads(size, rank_main)
+    except RankError as error:
+        raise (error.__cause__ or error) from None
+
+
+def test_a_folder_is_free_again_after_a_run(tmp_path):
+    attempts = []
+    for _ in range(2):
+        start(tmp_path / "a", inside=lambda run: attempts.append(run.folder.attempt))
+    assert attempts == [1, 2]
+    with pytest.raises(UsageError, match="already holds a run"):
+        start(tmp_path / "a", "never")
+
+
+@pytest.mark.parametrize("out", ["a", "."])
+def test_a_start_that_fails_before_its_run_leaves_nothing(tmp_path, monkeypatch, out):
+    here = tmp_path / "here"
+    here.mkdir()
+    monkeypatch.chdir(here)
+
+    def rank_main(comm):
+        with claimed("x", Path(out), "never", comm):
+            raise WriteError("planted")
+
+    with pytest.raises(WriteError, match="planted"):
+        on_ranks(1, rank_main)
+    assert list(tmp_path.rglob("*")) == [here]
+
+
+def test_an_old_request_to_stop_does_not_stop_the_next_start(tmp_path):
+    make_run(tmp_path / "a", "failed", checkpoint=False).stop_file.touch()
+    found: list[bool] = []
+    start(tmp_path / "a", inside=lambda run: found.append(run.folder.stop_file.exists()))
+    assert found == [False]
+
+
+def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(manifest, "latest", lambda folder: None)  # the checkpoints are empty
+    for name in ("x-001", "x-002"):
+        make_run(Path("runs") / name)
+    living = take(Path("runs/x-002"), print)
+    assert start(None) == tmp_path / "runs/x-001"
+    with pytest.raises(FolderTaken, match="x-002: this run is still running"):
+        start(Path("runs/x-002"))
+    living.release()
+    assert start(None) == tmp_path / "runs/x-002"
+
+
+def test_a_start_that_lost_its_folder_while_loading_changes_no_file(tmp_path):
+    def lose(run: ClaimedRun) -> None:
+        next(run.folder.path.glob("claims/*/heartbeat")).unlink()
+        while True:  # what a renewal just said holds for 2 s
+            run.require()
+            time.sleep(0.01)
+
+    with pytest.raises(ClaimLost):
+        start(tmp_path / "a", inside=lose)

@@ -1,0 +1,221 @@
+"""Nothing that was trained is lost: last saves that fail, leftovers, files of other releases."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from hpctrain.batch import replay_policy
+from hpctrain.config.loader import from_mapping, load
+from hpctrain.errors import ConfigError, NewerFormat, WriteError
+from hpctrain.runs import status_text
+from hpctrain.runs.checkpoint import checkpointer as checkpoint
+from hpctrain.runs.checkpoint import manifest, snapshot
+from hpctrain.runs.file_formats import FORMATS, signed
+from hpctrain.runs.metrics import jsonl
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import RunOutcome, run_on
+from hpctrain.transport.threads import RankError, run_threads
+
+TREE: dict[str, Any] = {
+    "data": {"kind": "digits"},
+    "model": {"kind": "logistic"},
+    "lr": {"base": 0.1},
+    "train": {"steps": 6},
+    "evaluate": {"every_epochs": 0},
+    "checkpoint": {"every_steps": 2, "keep": 5},
+    "record": {"every_steps": 1, "progress": "none"},
+}
+
+
+def train(folder: Path, size: int = 1, resume: str = "never", **tables: Any) -> list[RunOutcome]:
+    loaded = from_mapping(TREE | tables)
+    options = Options(out=folder, resume=resume)
+    try:
+        return run_threads(size, lambda comm: run_on(World(comm), loaded, options))
+    except RankError as error:
+        raise error.__cause__ or error from None
+
+
+def content_of(folder: Path) -> dict[str, bytes]:
+    """Every file but the logs and claims, which tell of every start."""
+    files = {path.relative_to(folder): path for path in folder.rglob("*") if path.is_file()}
+    return {
+        str(name): path.read_bytes()
+        for name, path in files.items()
+        if name.parts[0] not in ("logs", "claims")
+    }
+
+
+@pytest.mark.parametrize("at_end", [True, False])
+def test_a_run_whose_last_save_fails_is_not_complete(tmp_path, monkeypatch, at_end):
+    real = checkpoint.write_files
+
+    def full_from_step_4(taken: snapshot.Snapshot, folder: Path) -> None:
+        if taken.step >= 4:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        real(taken, folder)
+
+    monkeypatch.setattr(checkpoint, "write_files", full_from_step_4)
+    # Saves in between wait for each other, so that the ones of steps 2 and 4 are both made.
+    with pytest.raises(WriteError, match=r"step 6 .*No space left.*step . is good on disk"):
+        train(tmp_path / "run", 2, checkpoint={"every_steps": 1, "at_end": at_end, "keep": 5})
+    status = json.loads((tmp_path / "run" / "status.json").read_text())
+    assert (status["state"], status["exit_code"]) == ("failed", 73)
+    saves = [
+        line for line in jsonl.read(tmp_path / "run/metrics.jsonl") if line["kind"] == "checkpoint"
+    ]
+    assert (saves[-1]["saved_step"], saves[-1]["ok"]) == (6, False)
+    monkeypatch.setattr(checkpoint, "write_files", real)
+    [outcome] = train(tmp_path / "run", resume="auto")
+    assert outcome.complete
+
+
+def test_a_run_whose_record_found_no_room_says_which_checkpoint_is_good(tmp_path, monkeypatch):
+    def full(*_: object) -> int:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(jsonl, "still_at", full)
+    with pytest.raises(
+        WriteError, match=r"metrics.jsonl: .*not be written.*step 6 is good on disk"
+    ):
+        train(tmp_path / "run")
+    status = json.loads((tmp_path / "run" / "status.json").read_text())
+    assert (status["state"], status["exit_code"]) == ("failed", 73)
+
+
+def test_what_a_killed_first_save_left_goes_with_the_next_start(tmp_path):
+    left = tmp_path / "run" / "checkpoints" / "step-00000002.tmp-1"
+    left.mkdir(parents=True)
+    (left / "replicated.safetensors").write_bytes(b"half")
+    (best := tmp_path / "run" / "best.safetensors.tmp-4711").write_bytes(b"half")
+    (tmp_path / "run" / "config.toml").write_text("")
+    train(tmp_path / "run", resume="auto")
+    assert not left.exists()
+    assert not best.exists()
+    assert manifest.latest(left.parent).step == 6
+
+
+def newer(path: Path) -> None:
+    """Make a file one that the next release wrote."""
+    if path.suffix == ".toml":
+        config = path.read_text().split("\n", 1)[1]
+        path.write_text(f"# hpctrain 9.1, format 2\nnew_key = 1\n{config}")
+    elif path.name == manifest.MANIFEST:
+        content = json.loads(path.read_text()) | {"version": 2, "sha256": "of another kind"}
+        path.write_text(json.dumps(content))
+    elif path.suffix == ".jsonl":
+        with path.open("a") as file:
+            file.write('{"format": 2, "what": "step"}\n')
+    else:
+        path.write_text(json.dumps({"format": 2}))
+
+
+@pytest.mark.parametrize(
+    "name", ["checkpoints/step-00000006/manifest.json", "status.json", *FORMATS]
+)
+def test_a_folder_that_a_newer_hpctrain_wrote_to_stays_as_it_is(tmp_path, name):
+    run = tmp_path / "run"
+    train(run)
+    newer(run / name)
+    environment = json.loads((run / "env.json").read_text())
+    environment["versions"]["hpctrain"] = "9.1"
+    (run / "env.json").write_text(json.dumps(environment))
+    before = content_of(run)
+    with pytest.raises(
+        NewerFormat, match=rf"{name}: written by a newer hpctrain, 9\.1 \(format 2"
+    ) as caught:
+        train(run, resume="auto")
+    assert caught.value.exit_code == 65
+    assert content_of(run) == before
+
+
+@pytest.mark.parametrize(("name", "newer"), [("state.json", 4), ("rank-00000.json", 2)])
+def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name, newer):
+    run = tmp_path / "run"
+    train(run)
+    rewrite(run / "checkpoints" / "step-00000006", name, lambda was: {**was, "format": newer})
+    before = content_of(run)
+    with pytest.raises(NewerFormat, match=rf"{name}: written by .*format {newer}"):
+        train(run, resume="auto")
+    assert content_of(run) == before
+
+
+def test_a_state_that_only_a_newer_hpctrain_knows_is_not_dropped(tmp_path):
+    run = tmp_path / "run"
+    train(run)
+
+    def with_more(content: dict[str, Any]) -> dict[str, Any]:
+        extra = {"weather": {"counters": {}, "tensors": {}}}
+        return {**content, "parts": content["parts"] | extra}
+
+    rewrite(run / "checkpoints" / "step-00000006", "state.json", with_more)
+    with pytest.raises(ConfigError, match="a state of weather, which this run does not have"):
+        train(run, resume="auto")
+
+
+def rewrite(folder: Path, name: str, change: Any) -> None:
+    """Change a file of a checkpoint, and the manifest with it."""
+    path = folder / name
+    path.write_text(json.dumps(change(json.loads(path.read_text()))))
+    body = json.loads((folder / manifest.MANIFEST).read_text())
+    files = body["files"] | {name: manifest.fingerprint(path)}
+    manifest.write_manifest(folder, body["step"], body["size"], files)
+
+
+def test_a_configuration_of_a_newer_hpctrain_names_it_before_its_keys(tmp_path):
+    path = tmp_path / "config.toml"
+    path.write_text(signed("new_key = 1\n").replace("format 1", "format 2"))
+    with pytest.raises(NewerFormat, match=r"config.toml: written by a newer hpctrain"):
+        load(path)
+
+
+def test_a_plan_of_a_newer_hpctrain_is_not_replayed(tmp_path):
+    plan = tmp_path / "plan.jsonl"
+    plan.write_text('{"format": 2, "batch": 3}\n')
+    with pytest.raises(NewerFormat, match="plan.jsonl: written by a newer"):
+        replay_policy.read_plan(plan)
+    assert FORMATS[replay_policy.PLAN] == replay_policy.FORMAT
+
+
+def test_status_reads_the_end_of_the_record_only(tmp_path, monkeypatch):
+    train(tmp_path / "run", evaluate={"every_epochs": 0})
+    record = tmp_path / "run" / "metrics.jsonl"
+    step = next(line for line in record.read_bytes().splitlines(True) if b'"kind": "step"' in line)
+    record.write_bytes(b"no JSON at all\n" * 1000 + record.read_bytes() + step * 200)
+    parsed = []
+    real = status_text.parse
+    monkeypatch.setattr(status_text, "parse", lambda raw: parsed.append(raw) or real(raw))
+    text = status_text.status(tmp_path / "run")
+    assert "training" in text
+    assert "evaluation" in text
+    assert len(parsed) < 5
+    monkeypatch.setattr(status_text, "_SEARCHED_BYTES", 100 * len(step))
+    assert "evaluation" not in status_text.status(tmp_path / "run")
+
+
+@pytest.mark.parametrize(("content", "problem"), [
+    ("{", "is damaged"), ("{}", "fields are missing"), ("[1]", "fields are missing"),
+])  # fmt: skip
+def test_status_says_what_is_wrong_with_a_damaged_status_file(tmp_path, content, problem):
+    (tmp_path / "status.json").write_text(content)
+    with pytest.raises(Exception, match=rf"status.json: .*{problem}.*--resume auto") as caught:
+        status_text.status(tmp_path)
+    assert caught.value.exit_code == 65
+
+
+def test_a_manifest_is_judged_by_its_version_before_its_hash(tmp_path):
+    path = tmp_path / manifest.MANIFEST
+    path.write_text(json.dumps({"format": manifest.FORMAT, "version": 2, "digests": []}))
+    with pytest.raises(NewerFormat, match="format 2"):
+        manifest.verify(tmp_path)
+    body = {"format": manifest.FORMAT, "version": 1, "step": 1, "size": 1, "files": {}}
+    path.write_text(json.dumps(body | {"sha256": hashlib.sha256(b"").hexdigest()}))
+    with pytest.raises(Exception, match="is damaged"):
+        manifest.verify(tmp_path)

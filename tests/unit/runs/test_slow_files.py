@@ -1,0 +1,112 @@
+"""Training on a file system that stands still: no step waits, and nothing is lost."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+
+import pytest
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.runs import run_folder
+from hpctrain.runs.lock.lease import ClaimLost
+from hpctrain.runs.metrics import jsonl
+from hpctrain.runs.metrics.metrics_file import Recorder
+from hpctrain.runs.metrics.run_logger import Journal
+from hpctrain.runs.status import read_status
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import run_threads
+from tests.golden_run import MLP, step_losses
+
+
+@pytest.mark.parametrize("stuck", ["status.json", "metrics.jsonl"])
+def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
+    """A write begins in the first steps and ends only after the last one has been taken."""
+    began, trained, in_time = threading.Event(), threading.Event(), []
+    real_step = Journal.step
+    write_status, write_lines = run_folder.RunFolder._write_latest, jsonl.JsonLines.write_pending
+
+    def stand_still():
+        if not began.is_set():
+            began.set()
+            in_time.append(trained.wait(60))
+
+    def slow_status(self):
+        if stuck == "status.json":
+            stand_still()
+        write_status(self)
+
+    def slow_lines(self):
+        if stuck == self.path.name:
+            stand_still()
+        write_lines(self)
+
+    def tell_step(self, clock, *arguments):
+        if clock.step == 25:
+            assert began.wait(60)
+            trained.set()
+        real_step(self, clock, *arguments)
+
+    monkeypatch.setattr(run_folder, "_STATUS_EVERY_S", 0.0)
+    monkeypatch.setattr(run_folder.RunFolder, "_write_latest", slow_status)
+    monkeypatch.setattr(jsonl.JsonLines, "write_pending", slow_lines)
+    monkeypatch.setattr(Journal, "step", tell_step)
+    run_threads(
+        1, lambda comm: run_on(World(comm), from_mapping(MLP), Options(out=tmp_path / "run"))
+    )
+    assert in_time == [True], "the loop went on while the file stood still"
+    assert len(step_losses(tmp_path / "run")) == 30
+    assert read_status(tmp_path / "run").state == "complete"
+
+
+def test_what_a_node_that_comes_back_still_sends_reaches_no_record(tmp_path):
+    """Its pages go to the old places of the file that it had open."""
+    path = tmp_path / "metrics.jsonl"
+    with Recorder(path) as recorder:
+        for step in range(1, 6):
+            recorder.write("step", step)
+    late = os.open(path, os.O_WRONLY)
+    with Recorder(path, attempt=2, step=3) as recorder:
+        assert recorder.cut_lines == 2
+        os.pwrite(late, b"x" * 3000, 100)
+        recorder.write("step", 4)
+    os.close(late)
+    assert [(line["attempt"], line["step"]) for line in jsonl.read(path)] == [
+        (1, 1), (1, 2), (1, 3), (2, 4),
+    ]  # fmt: skip
+    assert os.listdir(tmp_path) == ["metrics.jsonl"]
+
+
+def test_a_job_that_lost_the_folder_adds_no_line_to_the_new_record(tmp_path):
+    """It looked at its claim, stood still for minutes, and goes on."""
+    path, lost = tmp_path / "metrics.jsonl", []
+
+    def hold():
+        if lost:
+            raise ClaimLost("planted")
+
+    first = Recorder(path, hold=hold)
+    first.write("step", 1)
+    with Recorder(path, attempt=2, step=1) as second:
+        lost.append(True)
+        with pytest.raises(ClaimLost):
+            first.write("step", 2)
+        with pytest.raises(ClaimLost):
+            Recorder(path, hold=hold)
+        second.write("step", 2)
+    assert [(line["attempt"], line["step"]) for line in jsonl.read(path)] == [(1, 1), (2, 2)]
+
+
+def test_the_last_word_finds_room_on_a_full_disk(tmp_path, monkeypatch):
+    run = run_folder.RunFolder(tmp_path)
+    run.begin(None, {})
+
+    def full(path, data):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(run_folder, "write_durably", full)
+    run.end("complete", 120, 0, 1.0, 0)
+    status = read_status(tmp_path)
+    assert (status.state, status.step, status.exit_code) == ("complete", 120, 0)

@@ -1,0 +1,301 @@
+"""What rules take back after a stop, what they make of buffers, and what members agree on."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+
+import pytest
+import torch
+from torch import nn
+
+from hpctrain.models.flat import FlatModel
+from hpctrain.sync import Average, Downpour, Elastic, FedAware, Gossip, Leader, Qsparse, SlowMo
+from hpctrain.sync.leader_score import TrainLoss
+from hpctrain.sync.payload import TravellingVector
+from hpctrain.sync.replica_group import ReplicaGroup
+from hpctrain.sync.rule import RuleContext, StepInfo
+from hpctrain.sync.rule_chain import NamedRule, Rules
+from hpctrain.sync.sync_schedule import Elapsed
+from hpctrain.transport.threads import RankError, run_threads
+
+
+def running(comm, module, config, group_of=None):
+    """A rule among single ranks, and what it moves."""
+    flat = FlatModel(module)
+    payload = TravellingVector(flat, {}, comm.split_by(range(comm.size)), config.buffers)
+    members = ReplicaGroup(comm, range(comm.size), group_of or [0] * comm.size, payload.size)
+    return config.build(RuleContext(members, payload, flat.grad_norm)), payload
+
+
+def take_back(rule, first, payload):
+    """What a checkpoint holds of the first rule is given to the other."""
+    first.finish_pending()
+    saved = Rules([NamedRule("0", first, payload)]).state()
+    Rules([NamedRule("0", rule, payload)]).load_state(saved)
+
+
+@torch.no_grad()
+def step(rule, payload, elapsed, loss=1.0, lr=0.1):
+    at = StepInfo(elapsed, lr, loss, 1)
+    rule.observe(at)
+    if met := rule.due(at):
+        rule.meet(at, payload.pack())
+        payload.unpack()
+    return met
+
+
+def test_seconds_between_meetings_count_afresh_in_every_attempt():
+    def body(comm):
+        config = Average(every=10, unit="seconds")
+        first, payload = running(comm, nn.Linear(1, 1), config)
+        assert step(first, payload, Elapsed(50, 0.0, seconds=500.0))
+        again, payload = running(comm, nn.Linear(1, 1), config)
+        take_back(again, first, payload)
+        return [step(again, payload, Elapsed(51, 0.0, seconds=s)) for s in (9.0, 11.0, 12.0)]
+
+    assert run_threads(2, body) == [[False, True, False]] * 2
+
+
+def test_members_meet_at_once_after_a_change_of_the_unit():
+    def body(comm):
+        first, payload = running(comm, nn.Linear(1, 1), Average(every=60, unit="seconds"))
+        assert step(first, payload, Elapsed(500, 0.0, seconds=7200.0))
+        again, payload = running(comm, nn.Linear(1, 1), Average(every=10))
+        take_back(again, first, payload)
+        return [step(again, payload, Elapsed(number, 0.0)) for number in (501, 502, 511)]
+
+    assert run_threads(2, body) == [[True, False, True]] * 2
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "fits"),
+    [
+        (Average(), Leader(), True),
+        (Leader(asynchronous=True), Leader(drip=0.5), True),
+        (Leader(), Gossip(), True),
+        (Gossip(), Average(), True),
+        (Average(outer=SlowMo()), Average(), True),
+        (Average(), Downpour(), True),
+        (Average(), Average(outer=SlowMo()), False),
+        (Average(), Elastic(), False),
+        (Elastic(asynchronous=True), Elastic(), False),
+        (Elastic(), Elastic(asynchronous=True), False),
+    ],
+    ids=lambda value: value.kind if hasattr(value, "kind") else None,
+)
+def test_another_rule_goes_on_unless_it_has_a_start_of_its_own(before, after, fits):
+    def body(comm):
+        first, again = (running(comm, nn.Linear(2, 1), config) for config in (before, after))
+        saved = Rules([NamedRule(before.kind, *first)]).state()
+        Rules([NamedRule(after.kind, *again)]).load_state(saved)
+        step(*again, Elapsed(50, 0.0))
+
+    with nullcontext() if fits else pytest.raises(RankError, match=f'rule "{after.kind}" rem'):
+        run_threads(2, body)
+
+
+def test_a_leader_that_drips_goes_on_from_before_the_first_election():
+    def body(comm):
+        config = Leader(every=3, drip=0.5)
+        first, payload = running(comm, nn.Linear(1, 1), config)
+        step(first, payload, Elapsed(1, 0.0))
+        again, payload = running(comm, nn.Linear(1, 1), config)
+        take_back(again, first, payload)
+        return [step(again, payload, Elapsed(n, 0.0)) for n in (2, 3)]
+
+    assert run_threads(2, body) == [[False, True]] * 2
+
+
+def test_replicas_at_their_own_pace_break_ties_alike():
+    def body(comm):
+        rule, payload = running(comm, nn.Linear(1, 1), Leader(every=1, unit="total_steps"))
+        leaders = []
+        for total in range(1, 9):
+            assert step(rule, payload, Elapsed(total * (1 + comm.rank), 0.0, total), loss=0.0)
+            leaders.append(rule.tally()["leader"])
+        return leaders
+
+    first, *others = run_threads(3, body)
+    assert others == [first, first]
+
+
+def test_replicas_of_unequal_step_sizes_go_on_from_one_point():
+    """The step size follows the samples of a replica's update, which are not always as many."""
+
+    def body(comm):
+        module = nn.Linear(1, 1)
+        nn.init.constant_(module.weight, 1.0)
+        config = Average(every=2, adapt="diversity", outer=SlowMo(momentum=0.5))
+        rule, payload = running(comm, module, config)
+        met = []
+        for number in range(1, 40):
+            module.weight.data -= 0.1 * (1 + comm.rank)
+            lr = 0.1 * (1 + comm.rank * (number % 3))
+            if step(rule, payload, Elapsed(number, 0.0), lr=lr):
+                met.append((number, float(module.weight.detach())))
+        return met
+
+    first, second = run_threads(2, body)
+    assert first == second
+
+
+def moved_by(config, rates):
+    """Where one replica stands after each meeting, whose gradient is always 1."""
+
+    def body(comm):
+        module = nn.Linear(1, 1, bias=False, dtype=torch.float64)
+        nn.init.zeros_(module.weight)
+        rule, payload = running(comm, module, config)
+        met = []
+        for number, lr in enumerate(rates, start=1):
+            module.weight.data -= lr
+            if step(rule, payload, Elapsed(number, 0.0), lr=lr):
+                met.append((number, float(module.weight.detach())))
+        return met
+
+    return run_threads(1, body)[0]
+
+
+def test_slow_momentum_is_that_of_a_whole_round_not_of_its_last_step():
+    """A round of 0.4 in all, after one that ends in a short batch: 0.1 * (1 + 0.5 * 1) * 4."""
+    first, second = moved_by(Average(every=4, outer=SlowMo()), [0.13, 0.13, 0.13, 0.01] + 4 * [0.1])
+    assert first[1] == pytest.approx(-0.4)
+    assert second[1] == pytest.approx(-0.4 - 0.6)
+
+
+@pytest.mark.parametrize("rates", [[0.0, 0.0, 0.1, 0.1, 0.0, 0.0], [0.0] * 6])
+@pytest.mark.parametrize("keys", [{"outer": SlowMo()}, {"adapt": "diversity"}], ids=str)
+def test_rounds_without_a_step_size_move_nobody(keys, rates):
+    met = dict(moved_by(Average(every=2, **keys), rates))
+    assert [met[2], met[4], met[6]] == pytest.approx([0.0, -sum(rates), -sum(rates)])
+
+
+def test_a_warm_up_does_not_shorten_the_rounds_after_it():
+    rates = [0.01 * min(number, 10) for number in range(1, 41)]
+    meetings = [number for number, _ in moved_by(Average(every=4, adapt="diversity"), rates)]
+    assert meetings == list(range(4, 41, 4))
+
+
+@pytest.mark.parametrize("config", [Elastic(asynchronous=True), Downpour()])
+def test_the_centre_of_other_groups_starts_at_their_average(config):
+    """As many ranks: each had half of its group's centre, and has a quarter of the one for all."""
+
+    def body(comm):
+        first, payload = running(comm, nn.Linear(2, 4), config, [0, 0, 1, 1])
+        module = nn.Linear(2, 4)
+        nn.init.constant_(module.weight, comm.rank)
+        again, _ = running(comm, module, config)
+        take_back(again, first, payload)
+        return float(again.centre.gather()[0])
+
+    assert run_threads(4, body) == [1.5] * 4
+
+
+@pytest.mark.parametrize(
+    "config", [Average(every=2, outer=SlowMo()), FedAware(every=2), Qsparse(every=2, density=1.0)]
+)
+def test_members_of_another_group_meet_at_one_point(config):
+    def body(comm):
+        module = nn.Linear(2, 1)
+        nn.init.constant_(module.weight, 1.0)
+        groups = ([0, 0, 1, 1], [0, 1, 0, 1])
+        rules = [running(comm, module, config, group_of) for group_of in groups]
+        for number in range(1, 9):
+            if number == 5:
+                take_back(rules[1][0], *rules[0])
+            module.weight.data += 0.1 * (1 + comm.rank)
+            step(*rules[number > 4], Elapsed(number, 0.0))
+        return module.weight.tolist()
+
+    found = run_threads(4, body)
+    assert found[0] == found[2] != found[1] == found[3]
+
+
+def test_the_leader_of_another_group_pulls_nobody():
+    def body(comm):
+        config = Leader(every=4, drip=0.5)
+        first, payload = running(comm, nn.Linear(1, 1), config, [0, 0, 1, 1])
+        assert step(first, payload, Elapsed(4, 0.0))
+        again, payload = running(comm, nn.Linear(1, 1), config)
+        take_back(again, first, payload)
+        before = payload.pack().clone()
+        step(again, payload, Elapsed(5, 0.0))
+        return torch.equal(payload.pack(), before)
+
+    assert run_threads(4, body) == [True] * 4
+
+
+@pytest.mark.parametrize(("group_of", "leaders"), [([0, 0], {1}), ([0, 1], {None})])
+def test_only_a_leader_of_all_replicas_is_named_in_evaluations(group_of, leaders):
+    def body(comm):
+        rule, payload = running(comm, nn.Linear(1, 1), Leader(every=1), group_of)
+        step(rule, payload, Elapsed(1, 0.0), loss=2.0 - comm.rank)
+        return Rules([NamedRule("0", rule, payload)]).leader
+
+    assert set(run_threads(2, body)) == leaders
+
+
+def test_the_buffers_of_a_replica_travel_in_one_sum():
+    def body(comm):
+        module = nn.Sequential(nn.BatchNorm1d(2), nn.BatchNorm1d(3))
+        for buffer in (module[0].running_mean, module[1].running_var):
+            buffer.fill_(comm.rank)
+        sums, allreduce = [], comm.allreduce
+        comm.allreduce = lambda vector, *how: sums.append(allreduce(vector, *how))
+        TravellingVector(FlatModel(module), {}, comm).level()
+        return len(sums), module[0].running_mean.tolist(), module[1].running_var.tolist()
+
+    assert run_threads(2, body) == [(1, [0.5] * 2, [0.5] * 3)] * 2
+
+
+@pytest.mark.parametrize("config", [Leader(every=1), Elastic(every=1), Average(every=1, pull=0.5)])
+def test_a_mask_of_attention_stays_what_it_is(config):
+    mask = nn.Transformer.generate_square_subsequent_mask(2)
+
+    def body(comm):
+        module = nn.Linear(2, 1)
+        module.register_buffer("mask", mask.clone())
+        step(*running(comm, module, config), Elapsed(1, 0.0))
+        return torch.equal(module.mask, mask)
+
+    assert run_threads(2, body) == [True, True]
+
+
+@pytest.mark.parametrize("turns", [1, 4], ids=["equal speeds", "a slow one"])
+def test_the_centre_of_downpour_stays_among_the_variances_that_were_seen(turns):
+    def body(comm):
+        layer = nn.BatchNorm1d(1)
+        rule, payload = running(comm, layer, Downpour(every=10))
+        samples = torch.Generator().manual_seed(comm.rank)
+        turns_here = 1 if comm.rank else turns
+        seen = []
+        for number in range(1, 1 + 80 // turns_here):
+            layer(0.1 * torch.randn(64, 1, generator=samples))
+            step(rule, payload, Elapsed(number, 0.0))
+            seen.append(float(layer.running_var))
+            for _ in range(1, turns_here):
+                comm.yield_turn()
+        return min(seen)
+
+    assert min(run_threads(2, body)) > 0.007  # of 0.01
+
+
+def test_a_score_keeps_its_losses_to_the_last_bit():
+    def body(comm):
+        first, later = TrainLoss(comm, 3), TrainLoss(comm, 3)
+        for loss in (1 / 3, 0.1, 2 / 7, 5 / 11):
+            first.observe(loss, 7)
+        later.load_state(first.state())
+        return first.value() == later.value()
+
+    assert run_threads(1, body) == [True]
+
+
+def test_who_leads_is_remembered_until_the_next_election():
+    def body(comm):
+        first, again = (running(comm, nn.Linear(1, 1), Leader(every=4)) for _ in range(2))
+        step(*first, Elapsed(4, 0.0), loss=2.0 - comm.rank)
+        take_back(again[0], *first)
+        return first[0].tally() == again[0].tally(), Rules([NamedRule("0", *again)]).leader
+
+    assert run_threads(2, body) == [(True, 1)] * 2

@@ -1,0 +1,67 @@
+"""Which cores a rank has, and what its launcher leaves idle."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import hpctrain
+from hpctrain.custom_loop.track import tracked
+from hpctrain.data.config import ImageFolder
+from hpctrain.sync import Average
+from hpctrain.trainer import cpu_affinity
+from hpctrain.trainer.cpu_affinity import find_cores
+from hpctrain.transport.threads import run_threads
+
+ALL = set(range(8))
+
+
+@pytest.mark.parametrize(
+    ("family", "own", "share", "remark"),
+    [
+        ("openmpi", {0}, 1, "binds a node's ranks to 1 of 8 cores: mpirun --bind-to none"),
+        ("openmpi", ALL, 4, ""),
+        ("slurm", {0, 1}, 1, ""),  # as many as were asked for
+        ("none", {0}, 1, ""),
+    ],
+)
+def test_idle_cores_are_told(family, own, share, remark, monkeypatch):
+    """Of two ranks that share what they may use."""
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: own if pid == 0 else ALL)
+    monkeypatch.setattr(
+        cpu_affinity, "launch_from_environment", lambda: SimpleNamespace(family=family)
+    )
+    for found in run_threads(2, find_cores):
+        assert found.share == share
+        assert remark in found.remark
+        assert bool(found.remark) == bool(remark)
+
+
+ENTRY_POINTS = {
+    "attach": hpctrain.attach,
+    "reconcile": lambda *given, comm: hpctrain.reconcile(*given, Average(), comm=comm),
+    "track and the callbacks": lambda *given, comm: tracked(*given, comm, lambda: False),
+}
+
+
+@pytest.mark.parametrize("name", ENTRY_POINTS)
+def test_a_custom_loop_hears_once_of_idle_cores(name, monkeypatch, capsys):
+    def rank_program(comm):
+        model = torch.nn.Linear(2, 1)
+        ENTRY_POINTS[name](model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm).join()
+
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0} if pid == 0 else ALL)
+    monkeypatch.setattr(
+        cpu_affinity, "launch_from_environment", lambda: SimpleNamespace(family="openmpi")
+    )
+    run_threads(2, rank_program)
+    assert "".join(capsys.readouterr()).count("mpirun --bind-to none") == 1
+
+
+def test_images_are_read_by_the_cores_that_a_gpu_leaves(monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: ALL)
+    (found,) = run_threads(1, find_cores)
+    table = ImageFolder(train="x")
+    assert table.read_by(found.readers).workers == 7
+    assert ImageFolder(train="x", workers=3).read_by(found.readers).workers == 3

@@ -1,0 +1,184 @@
+"""Metrics of one's own, the best model, and a run that ends when nothing gets better."""
+
+from __future__ import annotations
+
+import sys
+import types
+from typing import NamedTuple
+
+import pytest
+import torch
+from recorded import lines
+from safetensors.torch import load_file
+from torch import nn
+from torch.nn.utils.rnn import pad_sequence
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport.threads import RankError, run_threads
+from hpctrain.transport.watchdog import Watchdog
+
+
+def scores(outputs, targets):
+    """No mean over samples: the rank correlation of neighbours, and the worst class."""
+    right = outputs.argmax(1) == targets
+    worst = min(right[targets == label].double().mean().item() for label in range(10))
+    return {"worst": worst, "order": (outputs[1:, 0] - outputs[:-1, 0]).sum().item()}
+
+
+class Said(NamedTuple):
+    tags: torch.Tensor
+    slopes: torch.Tensor
+
+
+class Tagger(nn.Linear):
+    """Its `predict` differentiates, and returns a class of its own."""
+
+    def predict(self, inputs, targets):
+        inputs = inputs.clone().requires_grad_()
+        tags = self(inputs)
+        return Said(tags, torch.autograd.grad(tags.sum(), inputs)[0])
+
+
+def padded(items):
+    rows, tags = zip(*items, strict=True)
+    return pad_sequence(rows, True), pad_sequence(tags, True, -1)
+
+
+def tagged(outputs, targets):
+    counts = targets.numpy() >= 0
+    right = (outputs.tags.numpy().argmax(2) == targets.numpy())[counts]
+    return {"right": right.mean(), "tags": counts.sum(), "slope": abs(outputs.slopes).max()}
+
+
+@pytest.fixture(autouse=True)
+def module(monkeypatch):
+    made = types.ModuleType("users")
+    made.scores, made.text = scores, lambda outputs, targets: "good"
+    made.tagger, made.padded, made.tagged = lambda spec: Tagger(2, 3), padded, tagged
+    made.filled = lambda items: tuple(part.clamp(min=0) for part in padded(items))
+    made.rows = lambda: [(torch.rand(1 + n % 7, 2), torch.arange(1 + n % 7) % 3) for n in range(30)]
+    made.endless = lambda outputs, targets: {"endless": float("inf")}
+    monkeypatch.setitem(sys.modules, "users", made)
+
+
+def train(folder, ranks=1, steps=40, resume="never", lr=0.2, tables=None, **evaluate):
+    tree = {
+        "data": {"kind": "digits"}, "model": {"kind": "mlp", "widths": [16]}, "lr": {"base": lr},
+        "batch": {"batch_global": 64}, "train": {"steps": steps, "dtype": "float64"},
+        "evaluate": {"every_epochs": 0, "every_steps": 5} | evaluate,
+        "record": {"progress": "none"},
+    } | (tables or {})  # fmt: skip
+    loaded = from_mapping(tree)
+    outcomes = run_threads(
+        ranks,
+        lambda comm: run_on(World(comm), loaded, Options(out=folder, resume=resume)),
+        only_waits=True,
+    )
+    return outcomes[0], lines(folder, "eval")
+
+
+def test_metrics_do_not_depend_on_the_number_of_ranks(tmp_path, monkeypatch):
+    beats = []
+    monkeypatch.setattr(Watchdog, "beat", lambda self, *place: beats.append(place))
+    keys = {"metrics": "users:scores", "batch": 100}
+    found = [train(tmp_path / str(n), n, 10, **keys)[0].results for n in (1, 3)]
+    assert beats.count((10, "evaluate")) == 4 + 3 * 2, "each batch is read once"
+    assert set(found[0]) == {"loss", "accuracy", "worst", "order"}
+    assert found[1] == pytest.approx(found[0], rel=1e-9)
+
+
+def test_metrics_take_what_a_model_predicts(tmp_path):
+    """Sequences of unequal length, in half precision, in a class of the user's."""
+    data = {"kind": "users:rows", "collate": "users:padded", "task": "language"}
+    tables = {
+        "data": data | {"n_outputs": 3, "ignore_index": -1}, "model": {"kind": "users:tagger"},
+        "train": {"steps": 1, "device": "cpu", "precision": "bfloat16"},
+    }  # fmt: skip
+    keys = {"tables": tables, "metrics": "users:tagged", "batch": 2}
+    found = [train(tmp_path / str(n), n, lr=1e-9, **keys)[0].results for n in (1, 2)]
+    assert found[1] == pytest.approx(found[0], rel=1e-2)
+    assert found[0]["slope"] > 0
+    tables["data"] = data | {"n_outputs": 3, "collate": "users:filled"}
+    with pytest.raises(RankError, match="differs in length between batches; give it a method"):
+        train(tmp_path / "unequal", 1, **keys)
+
+
+def test_the_best_model_is_kept_and_remembered(tmp_path):
+    whole, told = train(tmp_path / "whole", 2, 40, lr=1.5, keep_best="loss")
+    best = min(told, key=lambda line: line["loss"])
+    assert (told[-1]["best"], told[-1]["best_step"]) == (best["loss"], best["step"])
+    train(tmp_path / "parts", 2, 20, lr=1.5, keep_best="loss")
+    _, again = train(tmp_path / "parts", 2, 40, resume="auto", lr=1.5, keep_best="loss")
+    keys = ("step", "loss", "best", "best_step", "since_best")
+    assert [[line[key] for key in keys] for line in again if line["step"] > 20] == [
+        [line[key] for key in keys] for line in told if line["step"] > 20
+    ]
+    kept = [load_file(tmp_path / run / "best.safetensors") for run in ("whole", "parts")]
+    assert all(torch.equal(kept[0][name], kept[1][name]) for name in kept[0])
+    last = load_file(whole.folder / "model.safetensors")
+    assert kept[0].keys() == last.keys()
+    same = all(torch.equal(kept[0][name], last[name]) for name in last)
+    assert same == (best["step"] == 40)
+
+
+def test_what_is_not_finite_is_recorded_and_never_the_best(tmp_path):
+    outcome, told = train(tmp_path / "run", 2, 10, metrics="users:endless", keep_best="endless")
+    assert outcome.results["endless"] == float("inf")
+    assert {line["metrics"]["endless"] for line in told} == {None}
+    assert {line["non_finite"]["metrics.endless"] for line in told} == {"inf"}
+    assert not (outcome.folder / "best.safetensors").exists()
+
+
+def test_a_run_ends_when_its_patience_is_over(tmp_path):
+    replicas = {"exchange": {"kind": "none"}, "sync": [{"kind": "average"}]}
+    keys = {"lr": 1e-12, "tables": replicas, "keep_best": "accuracy", "patience": 3}
+    outcome, told = train(tmp_path / "run", 2, 400, **keys)
+    assert (outcome.complete, outcome.step) == (True, told[0]["step"] + 15)
+    assert told[-1]["since_best"] == 3
+    assert [line["replica_loss_min"] is None for line in told] == [True] * 3 + [False]
+    assert (outcome.folder / "model.safetensors").exists()
+    again, told = train(tmp_path / "run", 1, 400, "auto", **keys)
+    assert (again.complete, again.step, told[-1]["since_best"]) == (True, outcome.step, 3)
+
+
+def test_a_best_model_that_a_killed_run_did_not_write_is_written_by_the_next_start(tmp_path):
+    outcome, told = train(tmp_path / "run", 1, 10, keep_best="loss")
+    assert told[-1]["best_step"] == 10
+    expected = load_file(outcome.folder / "best.safetensors")
+    (outcome.folder / "best.safetensors").unlink()
+    status = outcome.folder / "status.json"
+    status.write_text(status.read_text().replace('"complete"', '"running"'))
+    train(tmp_path / "run", 1, 10, "auto", keep_best="loss")
+    found = load_file(outcome.folder / "best.safetensors")
+    assert all(torch.equal(found[name], expected[name]) for name in expected)
+
+
+def test_another_measure_of_the_best_model_begins_afresh(tmp_path):
+    train(tmp_path / "run", 1, 20, lr=0.001, keep_best="accuracy")
+    _, told = train(tmp_path / "run", 1, 40, "auto", lr=0.001, keep_best="loss")
+    assert (told[-1]["best"], told[-1]["best_step"]) == (told[-1]["loss"], 40)
+    kept, last = (load_file(tmp_path / "run" / f"{name}.safetensors") for name in ("best", "model"))
+    assert all(torch.equal(kept[name], last[name]) for name in last)
+
+
+@pytest.mark.parametrize(
+    ("evaluate", "message"),
+    [
+        ({"metrics": "users:scroes"}, "evaluate.metrics = .* no attribute 'scroes'"),
+        ({"keep_best": "rmse"}, 'keep_best = "rmse": an evaluation gives loss, accuracy'),
+    ],
+)
+def test_a_slip_is_named_before_the_first_step(evaluate, message, tmp_path):
+    with pytest.raises(RankError, match=message):
+        train(tmp_path / "run", 1, 5, **evaluate)
+    assert not lines(tmp_path / "run")
+
+
+def test_metrics_are_names_and_numbers_and_a_slip_at_the_end_costs_no_step(tmp_path):
+    with pytest.raises(RankError, match="returned str; it must return a dictionary"):
+        train(tmp_path / "run", 1, 5, metrics="users:text")
+    outcome, _ = train(tmp_path / "run", 1, 5, "auto", metrics="users:scores")
+    assert outcome.complete
+    assert {line["attempt"] for line in lines(tmp_path / "run")} == {1}

@@ -1,0 +1,144 @@
+"""A gradient that is inf or NaN while the loss is finite: no exchange lets it into the model."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from contract.rig import Rig, Row, gradient
+from safetensors.torch import load_file
+from torch import nn
+
+from hpctrain.config.loader import from_mapping
+from hpctrain.exchange import Delayed
+from hpctrain.models import Mlp
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.entrypoint import run_on
+from hpctrain.transport import threads
+from hpctrain.transport.mpi_reducer import MpiReducer
+from hpctrain.transport.threads import run_threads
+from hpctrain.transport.threads.scheduler import RankError
+from tests.fake_gpu import one_gpu
+from tests.golden_run import MLP, step_losses
+from tests.recorded import lines
+
+SPOILED: set[int] = set()
+"""Steps at which every rank's gradient has entries that are NaN."""
+PASSES = iter(range(1000))
+"""Counts the forward passes of all ranks."""
+CASES: dict[str, tuple[int, dict[str, Any]]] = {
+    "one rank": (1, {}),
+    "unmeasured": (2, {"batch": {"batch_global": 50, "measure": "off"}}),
+    "sharded": (3, {"optimiser": {"kind": "sgd", "momentum": 0.9, "sharded": True}}),
+    "alone": (1, {"exchange": {"kind": "none"}, "sync": [{"kind": "average"}]}),
+    "delayed": (2, {"exchange": {"kind": "delayed", "delay": 2}}),
+}
+
+
+def spoiled(spec: Any) -> nn.Module:
+    module = Mlp(widths=[24]).build(spec)
+    steps = iter(range(1000))
+
+    def spoil(grad):
+        if next(steps) in SPOILED:
+            grad = grad.clone()
+            grad[0] = math.nan
+        return grad
+
+    def watch(_module, _inputs, outputs):
+        if outputs.requires_grad:
+            outputs.register_hook(spoil)
+
+    module.register_forward_hook(watch)
+    return module
+
+
+def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> list[float]:
+    tree = MLP | {
+        "model": {"kind": f"{__name__}:spoiled"},
+        "train": {"steps": 8, "dtype": "float64"},
+        "checkpoint": {"every_steps": 1},
+    }
+    loaded, options = from_mapping(tree | tables), Options(out=folder, resume=resume)
+    run_threads(ranks, lambda comm: run_on(World(comm), loaded, options), only_waits=True)
+    return step_losses(folder)
+
+
+@pytest.mark.parametrize(("ranks", "tables"), CASES.values(), ids=CASES)
+def test_the_step_is_refused_and_the_run_goes_on_from_its_checkpoint(
+    ranks, tables, tmp_path, monkeypatch
+):
+    whole = train(tmp_path / "whole", ranks, **tables)
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{__name__}.SPOILED", {4})
+        with pytest.raises(RankError, match="a gradient of step 4 is inf or NaN"):
+            train(tmp_path / "run", ranks, **tables)
+    assert train(tmp_path / "run", ranks, "auto", **tables) == whole
+
+
+def test_a_replica_leaves_it_out_and_a_leader_mends_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{__name__}.SPOILED", {4})
+    train(tmp_path / "run", 2, exchange={"kind": "none"}, sync=[{"kind": "leader", "every": 3}])
+    model = load_file(tmp_path / "run" / "model.safetensors")
+    assert all(values.isfinite().all() for values in model.values())
+    assert any("leave out updates" in note["text"] for note in lines(tmp_path / "run", "note"))
+
+
+def overflowing(spec: Any) -> nn.Module:
+    """Its activations overflow in the passes `SPOILED`, counted over all ranks."""
+    norm = nn.BatchNorm1d(math.prod(spec.input_shape))
+
+    def overflow(module, inputs):
+        spoils = module.training and torch.is_grad_enabled() and next(PASSES) in SPOILED
+        return (inputs[0] * math.inf,) if spoils else inputs
+
+    norm.register_forward_pre_hook(overflow)
+    return nn.Sequential(nn.Flatten(), norm, Mlp(widths=[24]).build(spec))
+
+
+def test_running_statistics_of_a_step_that_is_left_out_are_those_before_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{__name__}.SPOILED", {8})
+    rule = {"kind": "leader", "every": 3, "buffers": "own"}
+    model = {"kind": f"{__name__}:overflowing"}
+    train(tmp_path / "run", 2, exchange={"kind": "none"}, sync=[rule], model=model)
+    saved = load_file(tmp_path / "run" / "model.safetensors")
+    assert all(values.isfinite().all() for values in saved.values())
+
+
+def test_replicas_that_nothing_mends_end_after_the_save_under_way(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{__name__}.SPOILED", {4})
+    tables = {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 3}]}
+    with pytest.raises(RankError, match="a gradient of an update up to step 8 was inf or NaN"):
+        train(tmp_path / "run", 2, checkpoint={"every_steps": 7}, **tables)
+    assert [path.name for path in (tmp_path / "run/checkpoints").iterdir()] == ["step-00000007"]
+
+
+def test_a_checkpoint_of_release_0_1_with_nan_under_way_can_be_continued():
+    def rank_program(comm):
+        rig = Rig(comm, Row("delayed", Delayed()))
+        assert rig.step([gradient(comm.rank, 0, rig.n)])
+        state = rig.exchange.state()
+        state.tensors["sum.0"].tensor[3] = math.nan
+        rig.exchange.load_state(state)
+        assert rig.step([gradient(comm.rank, 1, rig.n)])
+        assert not rig.flat.grads_P.any(), "what was refused changes nothing"
+
+    run_threads(2, rank_program)
+
+
+def test_on_a_gpu_also_an_optimiser_of_torchs_takes_none(tmp_path, monkeypatch):
+    monkeypatch.setattr(threads, "ThreadReducer", MpiReducer)
+    SPOILED.add(3)
+    try:
+        with one_gpu(monkeypatch), pytest.raises(RankError, match="inf or NaN"):
+            train(
+                tmp_path / "run", 2, optimiser={"kind": "torch.optim:SGD"},
+                train={"steps": 8, "device": "cuda", "share_gpus": True},
+                batch={"batch_global": 50, "measure": "off"},
+            )  # fmt: skip
+    finally:
+        SPOILED.clear()
+    assert max(lines(tmp_path / "run"), key=lambda line: line["step"])["step"] == 3

@@ -1,0 +1,66 @@
+"""Under which address each node reaches rank 0, where its name leads to nowhere."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+
+from hpctrain.errors import BackendError
+from hpctrain.transport import nccl_reducer, rendezvous_address
+from hpctrain.transport.node_heartbeat import NodeWatch
+from hpctrain.transport.rendezvous_address import HOST, own_addresses, reachable
+from hpctrain.transport.threads import RankError, run_threads
+
+NODES = (0, 1, 1)
+
+
+@pytest.fixture
+def network(monkeypatch):
+    """Rank 0's name leads to an interface that nobody else is on."""
+    answering = {"10.0.0.1"}
+    monkeypatch.setattr(
+        rendezvous_address, "own_addresses", lambda: ["node0", "192.0.2.1", "10.0.0.1"]
+    )
+    monkeypatch.setattr(rendezvous_address, "_answers", lambda at, port: at in answering)
+    return answering
+
+
+def test_each_node_takes_the_first_address_that_answers(network):
+    found = [("127.0.0.1", ""), ("10.0.0.1", ""), ("10.0.0.1", "")]
+    assert run_threads(3, reachable, node_of=NODES) == found
+    assert run_threads(2, reachable) == [("127.0.0.1", "")] * 2
+
+
+def test_where_none_answers_all_ranks_hear_of_it_at_once(network):
+    """And not after half an hour."""
+    network.clear()
+    problem = "node1 cannot reach node0 or 192.0.2.1 or 10.0.0.1 by TCP"
+    assert run_threads(3, reachable, node_of=NODES) == [
+        ("127.0.0.1", problem),
+        *[("", problem)] * 2,
+    ]
+    with pytest.raises(RankError, match=f"{problem}.*{HOST}=ib0") as refused:
+        run_threads(3, lambda comm: nccl_reducer._rendezvous(comm, 1.0), node_of=NODES)
+    assert isinstance(refused.value.__cause__, BackendError)
+    watches = run_threads(3, lambda comm: NodeWatch(comm, print), node_of=NODES)
+    assert [watch.note for watch in watches] == [problem] * 3
+
+
+def test_an_address_is_named_by_the_user_or_the_site(monkeypatch):
+    monkeypatch.setattr(
+        rendezvous_address, "_interfaces", lambda: {"lo": "127.0.0.1", "ib0": "10.0.0.1"}
+    )
+    monkeypatch.delenv(HOST, raising=False)
+    assert own_addresses() == [socket.gethostname(), "10.0.0.1"]
+    monkeypatch.setenv(HOST, "ib0")
+    assert own_addresses() == ["10.0.0.1"]
+    monkeypatch.setenv(HOST, "node0i")
+    assert own_addresses() == ["node0i"]
+
+
+def test_an_address_that_this_node_has_too_is_not_the_other_one():
+    """As bridges of containers have it on every node."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert not rendezvous_address._answers("127.0.0.1", server.getsockname()[1])
+    assert "127.0.0.1" in rendezvous_address._interfaces().values()

@@ -1,0 +1,90 @@
+"""What `exchange.dense_backend = "auto"` takes, and that all ranks take the same."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from hpctrain.transport import backend_selection, gpu_assignment, horovod_reducer, nccl_reducer
+from hpctrain.transport.backend_selection import choose_backend
+from hpctrain.transport.threads import RankError, run_threads
+
+CPU = torch.device("cpu")
+
+
+@pytest.fixture
+def pretend(monkeypatch):
+    """Pretend what is there: NCCL or not, for which ranks Horovod fits, which GPU cuda:N is."""
+
+    def _pretend(
+        with_nccl: bool = False,
+        horovod: tuple[int, ...] = (),
+        fault: str = "",
+        groups: tuple[str, ...] = ("", ""),
+    ) -> None:
+        monkeypatch.setattr(backend_selection, "_has_nccl", lambda: with_nccl)
+        monkeypatch.setattr(nccl_reducer, "standing", lambda comm: groups[comm.rank])
+        monkeypatch.setattr(horovod_reducer, "fits", lambda comm, *_: (comm.rank in horovod, fault))
+        monkeypatch.setattr(
+            gpu_assignment, "identity", lambda index: ["GPU-a", "GPU-b", "MIG-c"][index]
+        )
+
+    return _pretend
+
+
+def chosen(
+    *devices: torch.device | int, node_of: tuple[int, ...] | None = None, wanted: str = "auto"
+) -> str:
+    """What all ranks choose; a number N is the device cuda:N."""
+
+    def rank_program(comm):
+        given = devices[comm.rank]
+        device = torch.device("cuda", given) if isinstance(given, int) else given
+        return choose_backend(wanted, comm, device, "native")
+
+    (answer,) = set(run_threads(len(devices), rank_program, node_of=node_of))
+    return answer[0] + (f": {answer[1]}" if answer[1] else "")
+
+
+def test_on_cpus_horovod_where_every_rank_has_it_else_mpi(pretend):
+    pretend(with_nccl=True, horovod=(0, 1))
+    assert chosen(CPU, CPU) == "horovod"
+    pretend(with_nccl=True, horovod=(1,))
+    assert chosen(CPU, CPU) == "mpi"
+
+
+def test_a_horovod_that_cannot_be_loaded_is_named(pretend):
+    pretend(fault="Horovod cannot be loaded (no libmpi)")
+    assert chosen(CPU, CPU) == "mpi: Horovod cannot be loaded (no libmpi)"
+
+
+def test_nccl_only_where_each_rank_has_a_whole_gpu_of_its_own(pretend):
+    pretend(with_nccl=True, horovod=(0, 1))
+    assert chosen(0, 1) == "nccl"
+    assert chosen(0, 0, node_of=(0, 1)) == "nccl"  # two nodes
+    assert chosen(0, 0) == "mpi"  # NCCL and Horovod's NCCL refuse to share a GPU
+    assert chosen(0, 2) == "mpi"  # nor a part of one
+    assert chosen(0, CPU) == "mpi"
+
+
+def test_every_model_has_nccl_unless_the_script_uses_torch_distributed(pretend):
+    pretend(with_nccl=True, groups=("ours", "ours"))
+    assert chosen(0, 1) == "nccl"
+    for groups in ((nccl_reducer.TAKEN, nccl_reducer.TAKEN), ("ours", "others"), ("", "ours")):
+        pretend(with_nccl=True, groups=groups)
+        assert chosen(0, 1) == "mpi: not by NCCL: torch.distributed runs already"
+
+
+@pytest.mark.parametrize("devices", [(0, 0), (0, 2), (0, CPU), (CPU, CPU)])
+def test_nccl_by_name_is_refused_where_it_would_fail_in_backward(pretend, devices):
+    pretend(with_nccl=True)
+    assert chosen(0, 1, wanted="nccl") == "nccl"
+    with pytest.raises(RankError, match="needs a whole GPU for each of the 2 ranks"):
+        chosen(*devices, wanted="nccl")
+
+
+def test_gpus_without_nccl_take_horovod_or_mpi(pretend):
+    pretend(horovod=(0, 1))
+    assert chosen(0, 1) == "horovod"
+    pretend()
+    assert chosen(0, 1) == "mpi"

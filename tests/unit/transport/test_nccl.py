@@ -1,0 +1,149 @@
+"""`NcclReducer` among ranks that are threads, over a stand-in for NCCL and a simulated GPU."""
+
+from __future__ import annotations
+
+import os
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+
+from hpctrain.state import shard_bounds
+from hpctrain.transport import nccl_network, nccl_reducer
+from hpctrain.transport.nccl_reducer import NcclReducer
+from hpctrain.transport.threads import run_threads
+from tests import fake_gpu_nccl
+from tests.fake_gpu import one_gpu
+from tests.fake_gpu_nccl import with_nccl
+
+
+@pytest.fixture
+def gpu(monkeypatch):
+    with one_gpu(monkeypatch) as found:
+        with_nccl(monkeypatch)
+        yield found
+
+
+def one_sum(reducer, comm, elsewhere=lambda: None):
+    """Rank 1 starts it later than rank 0, and does something else before."""
+    bucket = torch.ones(3, device="cuda")
+    if comm.rank == 0:
+        reducer.start(0, bucket)
+    elsewhere()
+    if comm.rank:
+        reducer.start(0, bucket)
+    reducer.finish()
+    return bucket.tolist()
+
+
+@pytest.mark.parametrize(
+    ("network", "node_of", "debug", "told"),
+    [
+        ("Socket", [0, 1], "", ", between nodes over TCP"),
+        ("AWS Libfabric", [0, 1], "", ", between nodes over AWS Libfabric"),
+        ("Socket", [0, 0], "", ""),
+        ("Socket", [0, 1], "WARN", ""),  # the log is somebody else's
+    ],
+)
+def test_the_network_between_nodes_is_named(gpu, monkeypatch, network, node_of, debug, told):
+    connect = fake_gpu_nccl.Group.connect
+
+    def logged(group):
+        if group.comm.rank == 0 and os.environ.get("NCCL_DEBUG") == "INFO":
+            line = f"n0:7:7 [0] NCCL INFO Using network {network}\n"
+            Path(os.environ["NCCL_DEBUG_FILE"]).write_text(line)
+        connect(group)
+
+    def rank_program(comm):
+        reducer = NcclReducer(comm, names=["a"])
+        reducer.close()
+        return reducer.algorithm
+
+    monkeypatch.setattr(fake_gpu_nccl.Group, "connect", logged)
+    monkeypatch.setattr(nccl_network, "_taken", "")
+    for name in [name for name in os.environ if name.startswith("NCCL_DEBUG")]:
+        monkeypatch.delenv(name)
+    if debug:
+        monkeypatch.setenv("NCCL_DEBUG", debug)
+    before = dict(os.environ)
+    first, _ = run_threads(2, rank_program, node_of=node_of)
+    assert first == f"chosen by nccl (torch.distributed){told}"
+    assert os.environ == before
+
+
+def test_no_sum_of_a_step_waits_for_a_rank_that_is_elsewhere(gpu):
+    """As one without samples, which asks all by MPI what no loss reached."""
+
+    def rank_program(comm):
+        other = comm.duplicate()
+        reducers = [NcclReducer(comm, names=["a"]) for _ in range(2)]
+        for reducer in reducers:
+            reducer.warm_up([torch.ones(3, device="cuda")])
+        return [one_sum(reducer, comm, other.barrier) for reducer in reducers]
+
+    assert run_threads(2, rank_program, only_waits=True) == [[[2.0] * 3] * 2] * 2
+
+
+def test_a_bucket_that_the_gpu_still_sums_is_named(gpu, monkeypatch):
+    """`finish` returns at once, and the host waits elsewhere."""
+
+    def rank_program(comm):
+        reducer = NcclReducer(comm, names=["a"])
+        one_sum(reducer, comm)
+        found.append(reducer.current)
+        with monkeypatch.context() as patch:
+            patch.setattr(fake_gpu_nccl.Work, "is_completed", lambda _: False)
+            found.append(reducer.current)
+
+    found = []
+    run_threads(1, rank_program)
+    assert found == [-1, 0]
+
+
+def test_sums_have_ended_before_their_group_is_closed(gpu, monkeypatch):
+    """torch 2.4 and 2.5 would abort them."""
+    waited = []
+    monkeypatch.setattr(nccl_reducer, "_leave", lambda _: waited.append(gpu.waits))
+
+    def rank_program(comm):
+        reducer = NcclReducer(comm, names=["a"])
+        one_sum(reducer, comm)
+        waited.append(gpu.waits)
+        reducer.close()
+
+    run_threads(1, rank_program)
+    assert waited[1] == waited[0] + 1
+
+
+def test_uneven_parts_reach_all_in_one_message(gpu, monkeypatch):
+    def rank_program(comm):
+        start, stop = shard_bounds(10, comm.rank, comm.size)
+        vector = torch.zeros(10, device="cuda")
+        vector[start:stop] = torch.arange(start, stop, device="cuda") + 0.5
+        NcclReducer(comm, names=["a"], scatter=True).spread([vector])
+        return vector.tolist()
+
+    messages, gather = [], nccl_reducer._all_gather
+    monkeypatch.setattr(
+        nccl_reducer, "_all_gather", lambda *a, **k: messages.append(1) or gather(*a, **k)
+    )
+    assert run_threads(3, rank_program) == [[place + 0.5 for place in range(10)]] * 3
+    assert len(messages) == 3
+
+
+def test_the_groups_of_4_bit_sums_have_the_reducers_timeout(gpu, monkeypatch):
+    timeouts, new_group = [], nccl_reducer.dist.new_group
+
+    def recorded(ranks=None, timeout=None):
+        timeouts.append(timeout)
+        return new_group(ranks)
+
+    def rank_program(comm):
+        reducer = NcclReducer(comm, names=["a"], timeout_s=7200.0)
+        reducer.between([[0], [1]])
+        reducer.close()
+
+    monkeypatch.setattr(nccl_reducer.dist, "new_group", recorded)
+    run_threads(2, rank_program)
+    assert timeouts == [timedelta(hours=2)] * 6

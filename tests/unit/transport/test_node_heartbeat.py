@@ -1,0 +1,78 @@
+"""A node that is gone is noticed; ranks that leave are not.
+
+That the kernel itself finds out needs a node that can be cut off: tests/cluster/test_slurm.py.
+"""
+
+from __future__ import annotations
+
+import errno
+import queue
+import socket
+import threading
+
+import pytest
+
+from hpctrain.transport.node_heartbeat import NodeWatch
+from hpctrain.transport.threads import run_threads
+
+NODES = [0, 0, 1, 1, 2]
+
+
+def watched(said: queue.Queue[tuple[int, str]]) -> list[NodeWatch]:
+    return run_threads(
+        len(NODES),
+        lambda comm: NodeWatch(comm, lambda text: said.put((comm.rank, text)), host="127.0.0.1"),
+        node_of=NODES,
+    )
+
+
+@pytest.fixture(autouse=True)
+def _no_thread_stays():
+    yield
+    for thread in threading.enumerate():
+        if thread.name == "node watch":
+            thread.join(timeout=5)
+            assert not thread.is_alive()
+
+
+def test_the_first_rank_of_each_node_is_connected_and_leaving_is_no_loss():
+    said: queue.Queue[tuple[int, str]] = queue.Queue()
+    watches = watched(said)
+    assert [watch.note for watch in watches] == [""] * 5
+    assert [len(watch._peers) for watch in watches] == [2, 0, 1, 0, 1]
+    for peer in [peer for watch in watches for peer in watch._peers]:
+        assert peer.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
+        assert peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT) == 3
+    for watch in reversed(watches):
+        watch.close()
+    with pytest.raises(queue.Empty):
+        said.get(timeout=0.3)
+
+
+def test_a_host_that_does_not_answer_is_named_once(monkeypatch):
+    said: queue.Queue[tuple[int, str]] = queue.Queue()
+    watches = watched(said)
+    lost = next(peer for peer, host in watches[0]._peers.items() if host == "node2")
+
+    class Silent:
+        def recv(self, _):
+            raise OSError(errno.ETIMEDOUT, "Connection timed out")
+
+    silent = Silent()
+    watches[0]._peers[silent] = watches[0]._peers[lost]
+    assert not watches[0]._hear(silent)
+    assert not watches[0]._hear(silent)
+    assert said.get_nowait() == (0, "node2 does not answer any more (Connection timed out)")
+    assert said.empty()
+    del watches[0]._peers[silent]
+    for watch in watches:
+        watch.close()
+
+
+def test_where_nobody_reaches_rank_0_the_record_says_so(monkeypatch):
+    def refused(*_, **__):
+        raise ConnectionRefusedError(111, "Connection refused")
+
+    monkeypatch.setattr(socket, "create_connection", refused)
+    watches = watched(queue.Queue())
+    assert {watch.note.partition(":")[0] for watch in watches} == {"node1 cannot reach 127.0.0.1"}

@@ -1,0 +1,123 @@
+"""What lies in places that others can write to: folders that they made first have no effect."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from hpctrain.launch import mpirun_session_dir
+from hpctrain.transport import compile_caches
+from hpctrain.transport import private_tmpdir as private_folder_
+from hpctrain.transport.private_tmpdir import private_folder
+
+
+@pytest.fixture
+def shared(tmp_path):
+    """A disk that people share."""
+    place = tmp_path / "shared"
+    place.mkdir()
+    place.chmod(0o1777)
+    return place
+
+
+def test_it_is_the_same_folder_each_time(shared):
+    first = private_folder(shared, "x")
+    assert first == private_folder(shared, "x") == shared / "x"
+    assert first.stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize(
+    "plant",
+    [
+        lambda path: path.mkdir(mode=0o777) or path.chmod(0o777),
+        lambda path: path.symlink_to(path.parent.parent),
+        lambda path: path.symlink_to("/nowhere"),
+        lambda path: path.write_text("a file"),
+    ],
+    ids=["open folder", "link", "broken link", "file"],
+)
+def test_names_that_are_taken_are_passed_over(plant, shared):
+    names = ["x", *(f"x-{number}" for number in range(2, 150))]
+    for name in names:
+        plant(shared / name)
+    first = private_folder(shared, "x")
+    assert first == private_folder(shared, "x")
+    assert first.name not in names
+    assert first.stat().st_mode & 0o777 == 0o700
+
+
+def test_files_of_an_mpirun_that_hpctrain_starts_lie_there_unless_the_site_chose(
+    shared, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(mpirun_session_dir.tempfile, "gettempdir", lambda: str(shared))
+    program = tmp_path / "bin/mpirun"
+    program.parent.mkdir()
+    program.touch(mode=0o755)
+    start, home = ["env", "A=1", str(program), "-n", "4"], {"HOME": str(tmp_path)}
+    place = str(shared / f"hpctrain-mpi-{os.getuid()}")
+    assert mpirun_session_dir.settings(start, home) == {
+        "OMPI_MCA_orte_tmpdir_base": place,
+        "PRTE_MCA_prte_tmpdir_base": place,
+    }
+    assert mpirun_session_dir.settings(["srun", "-n", "4"], home) == {}
+    assert mpirun_session_dir.settings([*start, "--tmpdir", "/local"], home) == {}
+    assert (
+        mpirun_session_dir.settings(start, home | {"OMPI_MCA_orte_local_tmpdir_base": "/l"}) == {}
+    )
+    (tmp_path / "etc").mkdir()
+    for text, chosen in (("# prte_tmpdir_base = /l\n", False), ("\nprte_tmpdir_base = /l", True)):
+        (tmp_path / "etc/prte-mca-params.conf").write_text(text)
+        assert (mpirun_session_dir.settings(start, home) == {}) is chosen
+
+
+def test_caches_are_private_and_leave_home_where_a_place_is_named(shared, monkeypatch):
+    monkeypatch.setattr(compile_caches.tempfile, "gettempdir", lambda: str(shared))
+    at_a_desk = {}
+    compile_caches.keep_caches_private(at_a_desk)
+    (folder,) = shared.iterdir()
+    assert folder.stat().st_mode & 0o777 == 0o700
+    assert at_a_desk == {"TORCHINDUCTOR_CACHE_DIR": f"{folder}/inductor"}
+    job = {compile_caches.PLACE: str(shared), "TRITON_CACHE_DIR": "/mine"}
+    compile_caches.keep_caches_private(job)
+    assert job.pop("TRITON_CACHE_DIR") == "/mine"
+    assert job.pop("XDG_CACHE_HOME") == str(folder)
+    assert job["MIOPEN_USER_DB_PATH"] == f"{folder}/miopen"
+
+
+def test_a_place_where_others_can_rename_folders_is_not_taken(shared, monkeypatch):
+    found = []
+
+    def note(place: Path, name: str) -> Path:
+        found.append(place)
+        return place / name
+
+    monkeypatch.setattr(compile_caches, "private_folder", note)
+    for mode in (0o1777, 0o777, 0o770):
+        shared.chmod(mode)
+        compile_caches.keep_caches_private({compile_caches.PLACE: str(shared)})
+    compile_caches.keep_caches_private({compile_caches.PLACE: str(shared / "on another node")})
+    assert found == [shared, *[Path("/tmp")] * 3]
+
+
+def test_a_disk_on_which_all_is_open_is_refused(shared, monkeypatch):
+    monkeypatch.setattr(private_folder_, "is_private", lambda _: False)
+    with pytest.raises(PermissionError, match="others can write to every folder there"):
+        private_folder(shared, "x")
+    assert len(list(shared.iterdir())) == 1
+
+
+def test_a_program_of_ones_own_finds_its_caches(shared):
+    asked = [sys.executable, "-c", "import os; print(os.environ['TRITON_CACHE_DIR'])"]
+    done = subprocess.run(
+        [sys.executable, "-m", "hpctrain", "run", "--", *asked],
+        env=os.environ | {compile_caches.PLACE: str(shared)},
+        cwd=Path(__file__).parents[3],
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert done.stdout.strip() == f"{shared}/hpctrain-caches-{os.geteuid()}/triton"

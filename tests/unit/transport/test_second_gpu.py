@@ -1,0 +1,133 @@
+"""Ranks whose GPU is not cuda:0. CUDA is simulated: every thread begins with GPU 0, as there."""
+
+from __future__ import annotations
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from hpctrain.custom_loop.resume import metrics
+from hpctrain.data.device_prefetch import ToDevice
+from hpctrain.data.loader import Loader
+from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
+from hpctrain.transport import host_staging, nccl_reducer, pinned_memory
+from hpctrain.transport.nccl_reducer import NcclReducer
+from hpctrain.transport.pinned_memory import HostCopy
+from hpctrain.transport.threads import run_threads
+
+SECOND = torch.device("cuda", 1)
+
+
+class Event:
+    def record(self, stream=None):
+        self.stream = stream or torch.cuda.current_stream()
+
+
+@pytest.fixture(autouse=True)
+def cuda(monkeypatch):
+    here = threading.local()
+
+    def current_stream(device=None):
+        return "stream of", device or getattr(here, "device", torch.device("cuda", 0))
+
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: setattr(here, "device", device))
+    monkeypatch.setattr(torch.cuda, "current_stream", current_stream)
+    monkeypatch.setattr(torch.cuda, "Event", Event)
+
+
+def test_a_copy_has_arrived_when_the_stream_that_makes_it_says_so(monkeypatch):
+    buffer = SimpleNamespace(copy_=lambda values, non_blocking: None)
+    monkeypatch.setattr(pinned_memory, "host_buffer", lambda shape, dtype, device: buffer)
+    values = SimpleNamespace(is_cuda=True, shape=(3,), dtype=torch.float32, device=SECOND)
+    assert HostCopy(values)._arrived.stream == ("stream of", SECOND)
+
+
+def in_a_new_thread(call):
+    """Which GPU that thread is at afterwards."""
+
+    def body():
+        call()
+        found.append(torch.cuda.current_stream())
+
+    found = []
+    thread = threading.Thread(target=body)
+    thread.start()
+    thread.join()
+    return found
+
+
+def test_who_asks_how_far_sums_are_is_at_the_gpu_of_its_rank(monkeypatch):
+    """The watchdog's thread does."""
+    monkeypatch.setattr(nccl_reducer, "_join", lambda *_: None)
+    monkeypatch.setattr(nccl_reducer.dist, "is_backend_available", lambda _: True)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: SECOND)
+    (reducer,) = run_threads(1, lambda comm: NcclReducer(comm, names=["a"]))
+    assert in_a_new_thread(lambda: reducer.current) == [("stream of", SECOND)]
+
+
+def test_the_thread_that_pins_batches_is_at_the_gpu_of_its_rank(monkeypatch):
+    way = ToDevice.__new__(ToDevice)
+    way._device = SECOND
+    loader = SimpleNamespace(_way=way, _order=SimpleNamespace(slice=lambda _: None))
+
+    def make():
+        with pytest.raises(AttributeError):  # nothing to read
+            Loader._make(loader, None)
+
+    assert in_a_new_thread(make) == [("stream of", SECOND)]
+
+
+def test_the_thread_of_a_topk_exchange_works_on_the_gpu_of_its_rank():
+    found = []
+
+    def task():
+        found.append(torch.cuda.current_stream())
+        yield from ()
+
+    pipeline = BucketPipeline(threaded=True, device=SECOND)
+    pipeline.start(0, task())
+    pipeline.finish()
+    pipeline.close()
+    assert found == [("stream of", SECOND)]
+
+
+def test_staging_pins_host_memory_under_another_default_device(monkeypatch):
+    empty, asked = torch.empty, []
+
+    def unpinned(*args, pin_memory, **kwargs):
+        buffer = empty(*args, **kwargs)
+        asked.append((buffer.device.type, pin_memory))
+        return buffer
+
+    monkeypatch.setattr(torch, "empty", unpinned)
+    monkeypatch.setattr(torch.cuda, "Stream", lambda device: None)
+    monkeypatch.setattr(host_staging, "_FromCuda", lambda *args: None)
+    bucket = SimpleNamespace(device=SECOND, shape=torch.Size([3]), dtype=torch.float32)
+    with torch.device("meta"):
+        host_staging.Staging("native").leave(0, bucket)
+    assert asked == [("cpu", True)]
+
+
+def test_recorded_values_are_copied_from_their_own_gpu(monkeypatch):
+    """The script has never called `torch.cuda.set_device`, so the current GPU is GPU 0."""
+
+    class OnSecond(torch.Tensor):
+        is_cuda, device = True, SECOND
+
+        def to(self, device):
+            assert device == SECOND
+            return self
+
+    def rank_program(comm):
+        logger = metrics.MetricLogger(comm, None, 1, dict, start, in_step=True, on_gpu=True)
+        logger.add({"loss": torch.tensor(2.0).as_subclass(OnSecond)}, 1)
+        logger.step(SimpleNamespace(step=1, samples=1, epoch=0.0), 0.1, 0, complete=True)
+        return logger._closed.gpu_totals
+
+    start = SimpleNamespace(step=0, samples=0, epoch=0.0)
+    monkeypatch.setattr(pinned_memory, "host_buffer", lambda shape, dtype, _: torch.empty(shape))
+    (totals,) = run_threads(1, rank_program)
+    assert totals._arrived.stream == ("stream of", SECOND)
+    assert totals._host.tolist() == [2.0]

@@ -1,0 +1,184 @@
+"""Before the first step: who reads or computes goes on for hours, who hangs is named and ended."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from hpctrain.runs.io_timeout import doing, told
+from hpctrain.transport import io_activity, watchdog
+from hpctrain.transport.io_activity import Activity
+from hpctrain.transport.threads import run_threads
+from hpctrain.transport.watchdog import Watchdog
+
+
+@pytest.fixture
+def fifo(tmp_path):
+    """To open or read it hangs, as with a dead file system, until somebody writes."""
+    os.mkfifo(tmp_path / "fifo")
+    return tmp_path / "fifo"
+
+
+@pytest.fixture
+def other():
+    """A thread beside that of the test: a look leaves out its own."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        yield pool
+
+
+def compute():
+    until_s = time.thread_time() + 0.02
+    while time.thread_time() < until_s:
+        pass
+
+
+def look_at_names():
+    """Each answer of a slow file system is waited for, and hardly anything is computed."""
+    for _ in range(20):
+        time.sleep(0.001)
+
+
+def compute_in_a_child():
+    code = "import time\nwhile time.process_time() < 0.1: pass\nprint(flush=True)\ninput()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    child = subprocess.Popen([sys.executable, "-S", "-c", code], **pipes)
+    child.stdout.readline()
+    return child
+
+
+@pytest.mark.parametrize(
+    "work", [compute, look_at_names, lambda: np.ones(1 << 20), compute_in_a_child]
+)
+def test_work_is_seen(work, other):
+    looks = Activity()
+    made = other.submit(work).result()
+    assert looks.seen()
+    if isinstance(made, subprocess.Popen):
+        made.communicate(b"\n")
+
+
+def test_a_byte_now_and_then_is_work_and_to_wait_for_it_is_none(fifo, other):
+    came = threading.Semaphore(0)
+
+    def read():
+        with open(fifo, "rb", buffering=0) as file:
+            while file.read(1):
+                came.release()
+
+    reading = other.submit(read)
+    with open(fifo, "wb", buffering=0) as file:
+        for _ in range(3):
+            looks = Activity()
+            file.write(b".")
+            came.acquire()
+            assert looks.seen()
+        still = []
+        while len(still) < 50 and all(still):  # other threads of the test program may do something
+            time.sleep(0.02)
+            still.append(looks.seen())
+    assert not all(still)
+    reading.result()
+
+
+def test_nobody_is_dead_where_the_system_does_not_tell(monkeypatch):
+    def refuse(process):
+        raise PermissionError
+
+    monkeypatch.setattr(io_activity, "_of", refuse)
+    assert Activity().seen()
+
+
+def start(body, abort_s=0.6, release=lambda: None):
+    """What a single rank's watchdog says before the first step, and the codes it ends with."""
+    messages, codes = [], []
+
+    def end(code):
+        codes.append(code)
+        release()
+
+    def run(comm):
+        dog = Watchdog(comm, (), 0.3, abort_s, messages.append, end, heartbeat_s=0.05, start=doing)
+        with told("reading the data"):
+            body()
+        dog.close()
+
+    run_threads(1, run)
+    return messages, codes
+
+
+def test_a_single_rank_that_hangs_is_named_and_ended(fifo):
+    messages, codes = start(fifo.read_bytes, release=lambda: fifo.write_bytes(b""))
+    assert codes == [70]
+    first, where, ending = messages[-1].splitlines()
+    assert first.startswith("no progress for ")
+    assert where.startswith("  rank 0 (")
+    assert ") in the start (reading the data) for " in where
+    assert ending.startswith("  ending all ranks after")
+
+
+def test_a_slow_read_goes_on(fifo):
+    """In one of five tries: a busy machine may keep everybody from reading for so long."""
+
+    def trickle():
+        def write():
+            with open(fifo, "wb", buffering=0) as file:
+                for _ in range(40):
+                    file.write(b".")
+                    time.sleep(0.05)
+
+        thread = threading.Thread(target=write)
+        thread.start()
+        with open(fifo, "rb", buffering=0) as file:
+            while file.read(1):
+                pass
+        thread.join()
+
+    assert any(start(trickle, abort_s=1.0) == ([], []) for _ in range(5))
+
+
+def test_a_rank_that_cannot_even_end_in_order_ends(fifo):
+    """Its log or its record lies on the file system that hangs."""
+    program = f"""
+from threading import Event
+from hpctrain.transport import watchdog
+from hpctrain.transport.threads import run_threads
+watchdog._ABORT_S = 0.1
+def run(comm):
+    ends = lambda code: Event().wait()
+    watchdog.Watchdog(comm, (), 0.1, 0.2, print, ends, heartbeat_s=0.05, start=str)
+    open({str(fifo)!r})
+run_threads(1, run)
+"""
+    assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == 70
+
+
+def test_a_job_that_was_suspended_goes_on(monkeypatch):
+    """Schedulers stop all its processes for hours, and let them go on."""
+    ahead_s, looks = [0.0], threading.Semaphore(0)
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + ahead_s[0])
+    monkeypatch.setattr(watchdog, "time", clock)
+    codes = []
+
+    def phase():
+        looks.release()
+        return "reading the data"
+
+    def run(comm):
+        dog = Watchdog(comm, (), 60.0, 1800.0, print, codes.append, heartbeat_s=0.05, start=phase)
+        looks.acquire()
+        ahead_s[0] = 7200.0
+        for _ in range(3):
+            looks.acquire()
+        dog.close()
+
+    run_threads(1, run)
+    assert codes == []

@@ -1,0 +1,82 @@
+"""Whom the stall watchdog sees waiting, where another thread or torch communicates."""
+
+from __future__ import annotations
+
+import _thread
+import threading
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from hpctrain.exchange.topk.bucket_pipeline import BucketPipeline
+from hpctrain.transport import private_tmpdir
+from hpctrain.transport.thread_stacks import locate
+
+
+class Missing:
+    """A message from a rank that does not come before it is released."""
+
+    def __init__(self):
+        self.comes = threading.Event()
+        self.test, self.wait = self.comes.is_set, self.comes.wait
+
+
+def in_topk(missing):
+    pipeline = BucketPipeline(threaded=True)
+    pipeline.start(0, iter([missing]))
+    pipeline.finish()
+    pipeline.close()
+
+
+def in_torch(missing):
+    collectives = {"__name__": dist.distributed_c10d.__name__}
+    exec("def barrier(missing): missing.wait()", collectives)
+    collectives["barrier"](missing)
+
+
+def test_a_rank_that_waits_for_a_disk_waits_for_no_other():
+    """Where data are staged, say."""
+    disk = {"__name__": private_tmpdir.__name__}
+    exec("def look(there, answer): there.set(); answer.wait()", disk)
+    there, answer = threading.Event(), threading.Event()
+    thread = threading.Thread(target=disk["look"], args=[there, answer])
+    thread.start()
+    there.wait()
+    waits, _ = locate(thread.ident)
+    answer.set()
+    thread.join()
+    assert not waits
+
+
+def test_a_rank_whose_gradients_wait_on_a_gpu_is_not_the_missing_one():
+    """Hooks run in a thread of torch's there, and the main one stands in `backward()`."""
+    missing, passed = Missing(), threading.Event()
+    engine = {"__name__": torch.autograd.graph.__name__}
+    exec("def run_backward(passed): passed.wait()", engine)
+    main = threading.Thread(target=engine["run_backward"], args=[passed])
+    main.start()
+    _thread.start_new_thread(in_torch, (missing,))  # unknown to `threading`, as torch's
+    deadline_s = time.monotonic() + 30.0
+    while not (seen := locate(main.ident))[0] and time.monotonic() < deadline_s:
+        time.sleep(0.001)
+    passed.set()
+    main.join()
+    missing.comes.set()
+    assert seen[0], seen
+    assert seen[1].endswith("in_torch")
+
+
+@pytest.mark.parametrize("wait", [in_topk, in_torch])
+def test_a_rank_that_waits_for_another_is_not_the_missing_one(wait):
+    missing = Missing()
+    thread = threading.Thread(target=wait, args=[missing])
+    thread.start()
+    deadline_s = time.monotonic() + 30.0
+    while not (seen := locate(thread.ident))[0] and time.monotonic() < deadline_s:
+        time.sleep(0.001)
+    missing.comes.set()
+    thread.join()
+    assert seen[0], seen
+    assert seen[1].endswith(wait.__name__)

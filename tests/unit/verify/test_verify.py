@@ -1,0 +1,208 @@
+"""What `hpctrain verify` says where it cannot begin, and how it compares tensors."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+
+from hpctrain.cli.main import run_command_line
+from hpctrain.data.nested_batch import joined
+from hpctrain.launch import local_launch
+from hpctrain.verify import single_process
+from hpctrain.verify.check_gradient import Runs, gradient
+from hpctrain.verify.check_samples import samples
+from hpctrain.verify.compare_traces import compare
+from hpctrain.verify.diagnoses import CAUSES
+from hpctrain.verify.fingerprint import length, sketch
+from hpctrain.verify.trace import Epoch, Step, Trace, write
+
+
+@pytest.fixture
+def verify(capsys, monkeypatch):
+    """Runs the command; its exit code, and what it has printed as an error."""
+
+    def run(*words: str) -> tuple[int, str]:
+        monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
+        return run_command_line(["verify", *words]), capsys.readouterr().err
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ([], "give the script itself"),
+        (["--", "torchrun", "train.py"], "without a launcher"),
+        (["--", "python", "nowhere.py"], "nowhere.py: there is no such script"),
+    ],
+)
+def test_a_command_that_is_no_script_is_refused(words, said, verify):
+    code, error = verify(*words)
+    assert (code, said in error) == (2, True), error
+
+
+def test_under_a_launcher_it_is_refused(verify, monkeypatch):
+    monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "0")
+    monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "2")
+    code, error = verify("--", "python", __file__)
+    assert (code, "starts the ranks itself" in error) == (2, True), error
+
+
+def test_without_mpirun_it_says_what_is_missing(verify, monkeypatch, tmp_path):
+    monkeypatch.setattr(local_launch.sys, "executable", str(tmp_path / "python"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    code, error = verify("--", "python", __file__)
+    assert (code, "no mpirun" in error) == (69, True), error
+
+
+def test_a_sketch_keeps_the_length_of_a_difference():
+    generator = torch.Generator().manual_seed(0)
+    one, other = torch.randn(2, 300, 200, generator=generator)
+    found = length([sketch(one) - sketch(other)])
+    assert found == pytest.approx(float((one - other).norm()), rel=0.15)
+    assert torch.allclose(sketch(one) + sketch(other), sketch(one + other), atol=1e-3)
+
+
+def test_batches_are_joined_whatever_their_nesting():
+    parts = [{"x": torch.full((n, 2), n), "names": ["a"] * n, "scale": 2} for n in (1, 2)]
+    whole = joined(parts)
+    assert whole["x"].tolist() == [[1, 1], [2, 2], [2, 2]]
+    assert (whole["names"], whole["scale"]) == (["a"] * 3, 2)
+    with pytest.raises(ValueError, match="different shapes"):
+        joined([torch.ones(1, 2), torch.ones(1, 3)])
+
+
+def test_every_cause_names_a_line_that_steps_have():
+    assert {cause.at for cause in CAUSES.values()} == {*LINES}
+
+
+def trace(rank: int = 0) -> Trace:
+    """Two updates of one parameter, in two epochs of 40 samples, without a mistake."""
+    found = Trace(eps=1e-7)
+    for number in range(2):
+        weight, gradient = torch.full((4,), 1.0 - number), torch.full((4,), 0.5)
+        step = Step(number, {name: f"train.py:{n}" for n, name in enumerate(LINES)})
+        step.inputs, step.rows, step.losses = [f"{rank} {number}"], 8, [0.3 + number]
+        step.draws, step.buffers = [[(f"{rank}", "later")]], {"0 mean": weight}
+        step.names, step.before, step.after = ["weight"], [weight], [weight - 1]
+        step.gradient, step.used, step.clipped = [gradient], [gradient], [True]
+        step.lr, step.threshold, step.state = [0.1], 1.0, [weight]
+        step.between, step.watched = [gradient], [0.3]
+        found.steps.append(step)
+        order = [(place * 7 + number) % 20 * 2 + rank for place in range(20)]
+        epoch = Epoch("train.py:9", True, number, "data", [order[:8], order[8:16]], order[16:])
+        epoch.ended = epoch.learnt = epoch.reseeded = True
+        found.epochs.append(epoch)
+    return found
+
+
+LINES = ("forward", "backward", "clip between", "clip", "schedule", "step")
+TWICE = torch.full((4,), 1.0)
+NEW = torch.tensor([3.0, 0.0, 0.0, 1.0])
+
+
+def change(**values: Any) -> Callable[[Trace], None]:
+    return lambda trace: trace.steps[1].__dict__.update(values)
+
+
+def epochs(alter: Callable[[Epoch], None]) -> Callable[[Trace], None]:
+    return lambda trace: [alter(one) for one in trace.epochs]
+
+
+def same_places(epoch: Epoch) -> None:
+    epoch.batches, epoch.rest = [[0, 2, 4, 6], [8, 10, 12, 14]], [*range(16, 40, 2)]
+
+
+def same_order(trace: Trace) -> None:
+    trace.epochs[1] = replace(trace.epochs[0], step=1)
+
+
+def fewer(epoch: Epoch) -> None:
+    epoch.batches, epoch.rest = [[epoch.samples()[0]], []], []
+
+
+@pytest.mark.parametrize(
+    ("cause", "who", "alter"),
+    [
+        ("undivided", [1], epochs(same_places)),
+        ("gaps", [0, 1], epochs(fewer)),
+        ("same order", [0], same_order),
+        ("same samples", [0, 1], change(inputs=["same"])),
+        ("same draws", [0, 1], change(draws=[[("same", "later")]])),
+        ("buffers", [1], change(buffers={"0 mean": NEW})),
+        ("weights", [1], change(before=[NEW])),
+        ("apart", [1], change(gradient=[NEW], used=[NEW])),
+        ("scaled apart", [1], change(gradient=[TWICE], used=[TWICE])),
+        ("clipped between", [1], change(between=[NEW])),
+        ("clipped", [0, 1], change(used=[NEW])),
+        ("plateau", [1], change(watched=[0.4])),
+        ("schedule", [0, 1], change(schedules=2)),
+        ("step sizes", [1], change(lr=[0.2])),
+        ("step size", [0, 1], lambda trace: [setattr(one, "lr", [0.3]) for one in trace.steps]),
+        ("update", [0, 1], change(after=[NEW])),
+    ],
+)
+def test_what_differs_is_named(cause, who, alter):
+    ranks = [trace(rank) for rank in range(2)]
+    whole = trace()
+    for epoch in whole.epochs:
+        epoch.rest = [place for place in range(40) if place not in sum(epoch.batches, [])]
+    assert {one.level for one in compare(Runs(ranks, [], trace(), whole), [Trace()])} == {"ok"}
+    for rank in who:
+        alter(ranks[rank])
+    last = compare(Runs(ranks, [], trace(), whole), [Trace()])[-1]
+    assert last.values.get("cause") == cause, last
+
+
+def test_parameters_that_are_not_averaged_are_named():
+    ranks = [trace(rank) for rank in range(2)]
+    for one, own in zip(ranks, (TWICE, NEW), strict=True):
+        one.steps[0].names = ["weight", "bias", "scale"]
+        one.steps[0].gradient = [TWICE, own, own]
+    found = gradient(Runs(ranks, [], trace(), trace()), [one.steps[0] for one in ranks])
+    assert found.values["missing"] == ["bias", "scale"]
+    assert found.text.endswith("bias and scale")
+
+
+@pytest.mark.parametrize(
+    ("error", "said"),
+    [("", "the script itself fails"), ("it uses FSDP1", "rank 0: it uses FSDP1; rank 1: closed")],
+)
+def test_what_follows_from_another_rank_is_not_the_script_s_own_error(error, said, tmp_path):
+    (tmp_path / "once").mkdir()
+    write(Trace(error=error), tmp_path / "once" / "rank-0")
+    write(Trace(error="closed", raised=[(1.0, "closed")]), tmp_path / "once" / "rank-1")
+    single_process.main(tmp_path, 2, 1.0, [])
+    assert said in (tmp_path / "found.json").read_text()
+
+
+def test_two_views_of_a_sample_are_one_sample():
+    ranks = [trace(rank) for rank in range(2)]
+    for one in ranks:
+        one.steps[0].rows, one.steps[0].given = 16, 8
+    assert samples(ranks, trace(), 0).text.startswith("16 at an update")
+
+
+@pytest.mark.parametrize(
+    ("cause", "where", "value"),
+    [
+        ("resumed weights", "before", [NEW]),
+        ("resumed step size", "lr", [0.3]),
+        ("resumed state", "state", []),
+    ],
+)
+def test_what_a_stop_has_changed_is_named(cause, where, value):
+    ranks, again = ([trace(rank) for rank in range(2)] for _ in range(2))
+    for one, other in zip(ranks, again, strict=True):
+        one.saved, other.loaded, other.steps = {"file": 1}, "file", other.steps[1:]
+        other.steps[0].number = 0
+    runs = Runs(ranks, [], trace(), trace())
+    assert compare(runs, again)[-1].text == "started again, it goes on as without the stop"
+    for one in again:
+        setattr(one.steps[0], where, value)
+    assert compare(runs, again)[-1].values.get("cause") == cause

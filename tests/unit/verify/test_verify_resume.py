@@ -1,0 +1,163 @@
+"""What `hpctrain verify` sees of a script's state, and what it says about a resume."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import BatchSampler, DataLoader
+
+from hpctrain.verify import save_redirect, short_epochs
+from hpctrain.verify.check_gradient import Runs, gradient
+from hpctrain.verify.compare_resume import compare_jobs
+from hpctrain.verify.compare_traces import compare
+from hpctrain.verify.recorder import ScriptRecorder, _divisors
+from hpctrain.verify.resume_job import Job, Update
+from hpctrain.verify.resume_runner import stops
+from hpctrain.verify.state_snapshot import Walk, value_of
+from hpctrain.verify.trace import Trace
+from tests.unit.verify.test_verify import trace
+
+
+class Counter:
+    def __init__(self, count):
+        self.count = count
+
+    def state_dict(self):
+        return {"count": self.count}
+
+
+def jobs(variables, weight=lambda step, resumed: 1.0 + step):
+    """Six updates straight, and stopped after three; `variables(n)` after n updates of a start."""
+
+    def job(steps, resumed):
+        found = Job(at_start=Walk(variables(0).items(), {}).found)
+        for own, step in enumerate(steps, start=1):
+            update = Update(step / 2, "train.py:9", state=Walk(variables(own).items(), {}).found)
+            update.weights = [("weight", value_of(torch.full((3,), weight(step, resumed))))]
+            found.made.append(update)
+        return found
+
+    stopped = job([1, 2, 3], False)
+    stopped.at_stop = stopped.made[-1].state
+    return job(range(1, 7), False), stopped, job([4, 5, 6], True)
+
+
+def findings(*given, ranks=1):
+    straight, stopped, resumed = jobs(*given)
+    return compare_jobs([straight] * ranks, [[stopped] * ranks, [resumed] * ranks])
+
+
+@pytest.mark.parametrize(
+    ("variables", "text", "fix"),
+    [
+        (lambda n: {"own": Counter(n)}, "own.count is 1 after the resume, and 4", "add own=own"),
+        (lambda n: {"ema": {"w": torch.full((3,), 1.0 * n)}}, "ema['w'] is", "add ema=ema"),
+        (
+            lambda n: {"rng": np.random.default_rng(n)},
+            "rng is the random state",
+            "add rng=rng to track",
+        ),
+    ],
+)
+def test_lost_state_is_a_fault_with_its_remedy(variables, text, fix):
+    [found] = findings(variables)
+    assert (found.level, found.values["update"]) == ("fault", 4)
+    assert text in found.text
+    assert fix in found.fix
+
+
+def test_a_lost_counter_is_a_note_until_it_changes_the_weights():
+    same, note = findings(lambda n: {"step": n})
+    assert (same.level, note.level, note.values["lost"]) == ("ok", "note", ["step"])
+    [found] = findings(
+        lambda n: {"step": n}, lambda step, resumed: step + resumed * (step > 4.0) / 2
+    )
+    assert (found.level, found.values["update"], found.values["lost"]) == ("fault", 5, ["step"])
+
+
+def test_what_differs_without_a_stop_is_not_blamed_on_it():
+    clock = iter(range(100))
+    assert [one.level for one in findings(lambda n: {"timer": Counter(next(clock))})] == ["ok"]
+
+
+@pytest.mark.parametrize(
+    ("ranks", "off", "level"), [(2, 1e-5, "fault"), (4, 1e-5, "ok"), (4, 1e-2, "fault")]
+)
+def test_more_than_two_ranks_resume_to_rounding(ranks, off, level):
+    [found] = findings(lambda n: {}, lambda step, resumed: step * (1 + off * resumed), ranks=ranks)
+    assert found.level == level
+
+
+def test_a_resume_that_fails_or_ends_early_is_a_fault():
+    straight, stopped, resumed = jobs(lambda n: {})
+    resumed.made.pop()
+    assert "it ends after update 5" in compare_jobs([straight], [[stopped], [resumed]])[0].text
+    resumed.error = "it ends with KeyError"
+    [found] = compare_jobs([straight], [[stopped], [resumed]])
+    assert (found.level, found.text) == ("fault", "resumed after update 3, it ends with KeyError")
+
+
+@pytest.mark.parametrize(
+    ("epochs", "wanted"),
+    [
+        ([n / 10 for n in range(1, 31)], [17]),
+        ([n / 5 for n in range(1, 26)], [8, 18]),
+        ([0] * 8, [5]),
+    ],
+)
+def test_stops_lie_inside_epochs(epochs, wanted):
+    assert stops([Update(epoch) for epoch in epochs]) == wanted
+
+
+def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
+    for owner, name in (
+        (DataLoader, "__init__"),
+        (BatchSampler, "__iter__"),
+        (BatchSampler, "__len__"),
+    ):
+        monkeypatch.setattr(owner, name, getattr(owner, name))
+    short_epochs.shorten_epochs(4, 2, lambda: None)
+    long, short = DataLoader(range(101)), DataLoader(range(5))
+    assert [len(long), len([*long]), len(short), len([*short])] == [9, 9, 5, 5]
+
+
+def test_a_saved_file_is_renamed_and_copied_aside(tmp_path, monkeypatch):
+    def instead(owner, name, make):
+        monkeypatch.setattr(owner, name, make(getattr(owner, name)))
+
+    monkeypatch.setattr(save_redirect, "instead", instead)
+    monkeypatch.chdir(tmp_path)
+    save_redirect.divert_files(ScriptRecorder(1, 1, values=False, end=print), tmp_path / "aside")
+    torch.save(7, "last.tmp")
+    os.replace("last.tmp", "last.pt")
+    shutil.copy("last.pt", "best.pt")
+    assert (torch.load("best.pt"), Path("last.tmp").exists()) == (7, False)
+    assert os.listdir() == ["aside"]
+
+
+def test_missing_updates_are_not_passed():
+    ranks = [trace(rank) for rank in range(2)]
+    ranks[0].unfinished = "the script ends after 2 of 4 updates"
+    last = compare(Runs(ranks, [], trace(), trace()), [Trace()])[-1]
+    assert (last.level, last.text) == ("warning", ranks[0].unfinished)
+
+
+def test_the_count_of_a_mask_is_read_from_the_loss():
+    loss = nn.Linear(2, 1)(torch.ones(3, 2)).sum() / torch.tensor(7.0) / 2
+    assert _divisors(loss.grad_fn) == [7.0, 2.0]
+
+
+@pytest.mark.parametrize(("counts", "level"), [((1.0, 3.0), "fault"), ((2.0, 2.0), "note")])
+def test_a_mean_of_the_ranks_gradients_is_not_ok_by_itself(counts, level):
+    ranks, parts = ([trace(rank) for rank in range(2)] for _ in range(2))
+    for part, count, own in zip(parts, counts, ([1.0, 0, 1, 0], [0, 1.0, 0, 1]), strict=True):
+        part.steps[0].divisors, part.steps[0].gradient = [count], [torch.tensor(own)]
+    runs = Runs(ranks, parts, parts[0], Trace(error="other noise"))
+    found = gradient(runs, [one.steps[0] for one in ranks])
+    assert (found.level, found.values.get("targets", [*counts])) == (level, [*counts])
