@@ -1,4 +1,4 @@
-"""Where a run stands: steps, samples and epochs, and how far it has to go."""
+"""Training progress counters (steps, samples, epochs) and triggers for periodic actions."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from hpctrain.config_base import Train
 from hpctrain.state import Counter, Placed, State
 
 NO_END = 2**62
-"""`Clock.total_samples` of a run whose end is not known yet."""
+"""The value of `TrainingClock.total_samples` while the length of the run is not known yet."""
 
 
 class Reached(Protocol):
-    """How far a training has come, as its record and its status say it."""
+    """Read-only view of training progress, as reported in metrics.jsonl and status.json."""
 
     @property
     def step(self) -> int: ...
@@ -25,7 +25,7 @@ class Reached(Protocol):
     def epoch(self) -> float: ...
     @property
     def progress(self) -> float:
-        """Fraction of the whole, 0 to 1."""
+        """The completed fraction of the run, from 0 to 1."""
         ...
 
     @property
@@ -34,7 +34,7 @@ class Reached(Protocol):
 
 @dataclass(frozen=True)
 class Stand:
-    """How far a training was at a moment; see `Reached`."""
+    """An immutable copy of the training progress (step, samples, epoch) at one moment."""
 
     step: int
     samples: int
@@ -45,47 +45,49 @@ class Stand:
 
 @dataclass
 class Clock:
-    """Counts optimiser steps and samples over all ranks; equal on all ranks.
+    """Counts optimizer steps and samples over all ranks. Identical on all ranks.
 
-    Learning-rate schedules and the end of the run live on the sample clock, so that they do not
-    move when the batch size changes; `train.steps` alone counts steps.
+    Learning-rate schedules and the end of the run are measured in samples, so that they do not move
+    when the batch size changes. Only `train.steps` is measured in steps.
     """
 
     samples_per_epoch: int
     total_samples: int
-    """What schedules take as the whole run; the run ends there unless `total_steps` is given."""
+    """The run length that schedules use. Training ends there unless `total_steps` is set."""
     total_steps: int | None
     released_total: int | None = None
-    """`total_samples` as release 0.1.0 took it, as if every batch of an epoch were whole."""
+    """`total_samples` as release 0.1.0 computed it, as if no epoch ended in a short batch."""
     as_released: bool = False
-    """Whether the run began with that release, and so keeps that schedule."""
+    """True if the run began with release 0.1.0 and therefore keeps that release's schedule."""
     step: int = 0
     samples: int = 0
     own_step: int = 0
-    """Steps of this rank; `step` is their mean over ranks, where these go at their own pace."""
+    """Steps taken by this rank. In asynchronous training, `step` is their mean over ranks."""
     own_samples: int = 0
-    """Samples of this rank, beyond `samples_before`."""
+    """Samples processed by this rank, not counting `samples_before`."""
     samples_before: int = 0
-    """Samples that the ranks took together before each of them counted its own."""
+    """Samples that all ranks had processed before each began to count `local_samples`."""
     seconds: float = 0.0
-    """Since the start of this attempt, as last heard from all ranks."""
+    """Seconds since the start of this attempt, as of the last control all-reduce."""
     used: float | None = None
-    """How much of `train.budget` is used, from 0 to 1, where that is the length of the run."""
+    """The used fraction of `train.budget` (0 to 1), if a budget sets the length of the run."""
     own_pace: bool = False
-    """Whether ranks make unequal numbers of steps; `step` and `samples` then follow what all ranks
-    have said."""
+    """True if ranks take unequal numbers of steps. `step` and `samples` are then derived from the
+    all-reduced totals.
+    """
 
     @classmethod
     def of(cls, train: Train, samples_per_epoch: int, batch_global: int) -> Clock:
-        """The clock of a run. `batch_global` turns steps into samples for the schedule. Local.
+        """Create the clock for the run length that the [train] section specifies. Local.
 
-        The last batch of an epoch is what is left of it.
+        `batch_global` converts a length in steps to samples for the learning-rate schedule. The
+        last batch of an epoch holds only the remaining samples.
         """
         if train.steps is not None:
-            epochs, more = divmod(train.steps, -(-samples_per_epoch // batch_global))
-            samples = epochs * samples_per_epoch + more * batch_global
-            whole = train.steps * batch_global
-            return cls(samples_per_epoch, samples, train.steps, released_total=whole)
+            epochs, extra_steps = divmod(train.steps, -(-samples_per_epoch // batch_global))
+            samples = epochs * samples_per_epoch + extra_steps * batch_global
+            legacy_total = train.steps * batch_global
+            return cls(samples_per_epoch, samples, train.steps, released_total=legacy_total)
         if train.samples is not None:
             return cls(samples_per_epoch, train.samples, None)
         if train.budget is not None:
@@ -95,19 +97,19 @@ class Clock:
 
     @property
     def epoch(self) -> float:
-        """Epochs passed, with fraction."""
+        """The number of epochs completed, including the fraction of the current one."""
         return self.samples / self.samples_per_epoch
 
     @property
     def done(self) -> bool:
-        """Whether the run has all its steps or samples."""
+        """True once the run has reached its total number of steps or samples."""
         if self.total_steps is not None:
             return self.step >= self.total_steps
         return self.samples >= self.total_samples
 
     @property
     def progress(self) -> float:
-        """Fraction of the run that has passed, 0 to 1."""
+        """The completed fraction of the run, from 0 to 1."""
         if self.used is not None:
             return min(1.0, self.used)
         if self.total_steps is not None:
@@ -116,17 +118,20 @@ class Clock:
 
     @property
     def samples_left(self) -> int | None:
-        """Samples until the end; None when steps decide."""
+        """The number of samples left to train on, or None if that number is not fixed.
+
+        It is not fixed if steps or a budget set the length, or if training is asynchronous.
+        """
         if self.total_steps is not None or self.used is not None or self.own_pace:
             return None
         return self.total_samples - self.samples
 
     def stand(self) -> Stand:
-        """How far it is at present. Local."""
+        """Return an immutable copy of the current training progress. Local."""
         return Stand(self.step, self.samples, self.epoch, self.progress, self.done)
 
     def advance(self, batch_global: int, batch_local: int) -> None:
-        """One step with so many samples is done. Local."""
+        """Count one finished optimizer step with the given global and local batch sizes. Local."""
         self.own_step += 1
         self.own_samples += batch_local
         if not self.own_pace:
@@ -134,15 +139,16 @@ class Clock:
             self.samples += batch_global
 
     def follow(self, steps_done: float, samples_done: float, size: int) -> None:
-        """Take what all ranks have done, summed, where they go at their own pace. Local."""
+        """Set `step` and `samples` from their sums over ranks, in asynchronous training. Local."""
         if self.own_pace:
             self.step = int(steps_done) // size
             self.samples = self.samples_before + int(samples_done)
 
     def state(self) -> State:
-        """Local. At their own pace, ranks in another number go on with the old ones' mean of steps.
+        """Return the step and sample counters for a checkpoint. Local.
 
-        Samples keep their sum.
+        If an asynchronous run resumes at another world size, every rank continues from the mean of
+        the old ranks' steps. The sum of their samples is preserved.
         """
         counters: dict[str, Counter] = {
             "step": self.step,
@@ -152,21 +158,21 @@ class Clock:
         if not self.own_pace:
             return State(counters=counters)
         steps, samples = torch.tensor([[self.own_step], [self.own_samples]], dtype=torch.float64)
-        own = {
+        tensors = {
             "own_steps": Placed(steps, "per_rank", "mean"),
             "own_samples": Placed(samples, "per_rank", "sum"),
         }
-        return State(own, counters | {"samples_before": self.samples_before})
+        return State(tensors, counters | {"samples_before": self.samples_before})
 
     def load_state(self, state: State) -> None:
-        """Local."""
+        """Restore the step and sample counters from a checkpoint of any release. Local."""
         self.step = int(state.counters["step"] or 0)
         self.samples = int(state.counters["samples"] or 0)
         self.as_released = bool(state.counters.get("as_released", True))
         if self.as_released and self.released_total is not None:
             self.total_samples = self.released_total
         self.own_step, self.own_samples, self.samples_before = self.step, 0, self.samples
-        if "own" in state.tensors:  # of release 0.1.0, which kept no sum of the ranks' samples
+        if "own" in state.tensors:  # release 0.1.0 did not store the ranks' sample counts
             self.own_step = int(state.tensors["own"].tensor[0])
         if "own_steps" in state.tensors:
             self.own_step = int(state.tensors["own_steps"].tensor)
@@ -175,23 +181,26 @@ class Clock:
 
 
 class Every:
-    """Fires when a counter has passed another multiple of a period; 0 or None never fires."""
+    """Fires whenever a counter passes a multiple of a period. A period of 0 or None never fires."""
 
     def __init__(self, period: float | None) -> None:
         self._period = period or 0.0
         self.fired = 0
-        """Multiples passed so far; part of the run's state."""
+        """The number of multiples passed so far. It is stored in checkpoints."""
 
     def due(self, value: float) -> bool:
-        """Whether a multiple was passed since the last time this said so. Local."""
+        """Return True if `value` has passed a new multiple of the period since the last call.
+
+        Local.
+        """
         passed = self._passed(value)
         fires, self.fired = passed > self.fired, max(passed, self.fired)
         return fires
 
     def resume(self, fired: int, value: float) -> None:
-        """Go on at `value`, where an earlier start, maybe of another period, had `fired`. Local.
+        """Restore the trigger at counter `value` from a checkpoint's `fired` count. Local.
 
-        What was due there stays due.
+        The earlier attempt may have used another period. An event that was due then stays due.
         """
         self.fired = min(fired, self._passed(value))
 

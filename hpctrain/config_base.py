@@ -1,7 +1,7 @@
-"""What every configuration table is made of, and the tables that belong to no room.
+"""Base classes of configuration sections, and the sections that belong to no subpackage.
 
-A table is a frozen, strict pydantic model whose fields are TOML keys. A `kind` may also name a
-function of the user's own.
+A section (a TOML table) is a frozen, strict pydantic model whose fields are the TOML keys. Its
+`kind` key may name a user-defined function or class, which this module imports.
 """
 
 from __future__ import annotations
@@ -35,11 +35,15 @@ from hpctrain.errors import ConfigError
 from hpctrain.units import node_seconds, seconds
 
 PATTERN = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
-"""Of a `kind` that names a function: "module:function", or "module:Class.method"."""
+"""Regular expression for a `kind` that names user code: "module:function", "module:Class.method".
+"""
 
 
 class Table(BaseModel):
-    """One TOML table. Unknown keys and wrong types are refused; a field's docstring is its help."""
+    """Base class of a configuration section (one TOML table).
+
+    Unknown keys and wrong types are rejected. A field's docstring is its help text.
+    """
 
     model_config = ConfigDict(
         extra="forbid",
@@ -51,23 +55,23 @@ class Table(BaseModel):
     )
 
 
-def parse_duration_s(given: object) -> object:
-    """`seconds` of a text or a TOML time; anything else as it is, for pydantic to judge. Local.
+def parse_duration_s(value: object) -> object:
+    """Convert a string or a TOML time to seconds; leave other values for pydantic to check. Local.
 
     Raises:
-        ValueError: the text is no duration.
+        ValueError: The string is not a duration.
     """
-    return seconds(given) if isinstance(given, str | datetime.time) else given
+    return seconds(value) if isinstance(value, str | datetime.time) else value
 
 
-def parse_budget(given: object) -> str:
-    """A text that `node_seconds` reads, as it is. Local.
+def parse_budget(value: object) -> str:
+    """Check that a value is a budget such as "200 node-hours", and return it as a string. Local.
 
     Raises:
-        ValueError: it is none.
+        ValueError: The value is not such a budget.
     """
-    node_seconds(given)
-    return str(given)
+    node_seconds(value)
+    return str(value)
 
 
 DurationS = Annotated[float, BeforeValidator(parse_duration_s)]
@@ -76,51 +80,55 @@ MAX_THREADS = 4096
 
 
 class Train(Table):
-    """How long, where and in which number format."""
+    """The [train] section: run length, device, numeric precision and model compilation."""
 
     epochs: float | None = Field(default=None, gt=0)
-    """Passes over the training set, fractions allowed; or give samples, steps or a budget."""
+    """Number of epochs to train; fractions are allowed. Or give samples, steps or a budget."""
     samples: int | None = Field(default=None, ge=1)
-    """Training samples to take, over all ranks."""
+    """Number of training samples to process, over all ranks."""
     steps: int | None = Field(default=None, ge=1)
-    """Optimiser steps to take."""
+    """Number of optimizer steps to take."""
     budget: Annotated[str, BeforeValidator(parse_budget)] | None = None
-    """What all jobs of the run may use, as "200 node-hours". The step size stays, and falls so that
-    it is down when they are used (docs/jobs.md)."""
+    """Total allocation for all jobs of the run, such as "200 node-hours". The learning rate stays
+    constant, then decays so that the decay ends as the budget runs out (docs/jobs.md).
+    """
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """auto takes the GPUs, one per rank, where there are any, else the CPU."""
+    """auto uses one GPU per rank if there are GPUs, else the CPU."""
     share_gpus: bool = False
-    """Let ranks compute on one GPU where a node has fewer GPUs than ranks: slower, to try things
-    out."""
+    """Let ranks share a GPU if a node has fewer GPUs than ranks. Slower; meant for testing."""
     dtype: Literal["float32", "float64"] = "float32"
-    """Format of parameters, gradients and optimiser state."""
+    """Data type of parameters, gradients and optimizer state."""
     precision: Literal["float32", "tf32", "bfloat16"] = "float32"
-    """How exactly a GPU computes with float32 parameters. tf32 rounds the factors of matrix
-    products to 10 bits; bfloat16 runs forward and backward in it where that is safe, the rest with
-    tf32. Both are several times faster. A CPU gains from bfloat16 if it has units for that."""
+    """Mixed precision for float32 parameters on a GPU. tf32 rounds the inputs of matrix products to
+    10 bits; bfloat16 runs forward and backward in bfloat16 where that is safe, and the rest in
+    tf32. Both are several times faster. A CPU gains from bfloat16 if it has hardware support.
+    """
     compile: bool = False
     """Compile each layer of the model with torch.compile; the first steps take longer."""
     recompute: bool = False
-    """Keep only what goes into each layer, and compute it again in the backward pass: a third more
-    time, and much less memory for deep models."""
+    """Activation checkpointing: keep only each layer's input and recompute the rest in the backward
+    pass. Takes a third more time, and much less memory for deep models.
+    """
     deterministic: bool = False
-    """Only kernels that give the same bits each time: on a GPU needed for a bitwise resume, and
-    slower."""
+    """Use only deterministic kernels. Slower, but needed on a GPU for a bitwise identical resume.
+    """
     average: float = Field(default=0.0, ge=0, lt=1)
-    """Average the weights over the steps (EMA): the most of the old average that each step keeps,
-    such as 0.999; 0 = off. Step t keeps (1 + t) / (10 + t) where that is less, so that the first
-    weights are soon forgotten: 0.98 after 500 steps, 0.999 from step 8,990 on. Evaluations and the
-    model that a run leaves are of the average."""
+    """Maximum decay of an exponential moving average (EMA) of the weights, such as 0.999; 0 = off.
+    Step t uses the decay (1 + t) / (10 + t) if that is smaller, so that the initial weights are
+    soon forgotten: 0.98 after 500 steps, 0.999 from step 8,990 on. Evaluations and the final model
+    use the average.
+    """
     threads: int | None = Field(default=None, ge=1)
-    """Torch threads per rank; by default OMP_NUM_THREADS, else the cores this rank may use."""
+    """Torch threads per rank; by default OMP_NUM_THREADS, else the number of this rank's cores."""
 
     @model_validator(mode="after")
     def _one_length(self) -> Train:
+        """Check that exactly one run length is set, and that threads and precision are valid."""
         lengths = ("epochs", "samples", "steps", "budget")
-        given = [k for k in lengths if getattr(self, k) is not None]
-        if len(given) != 1:
+        set_keys = [k for k in lengths if getattr(self, k) is not None]
+        if len(set_keys) != 1:
             raise ValueError(
-                f"give exactly one of {', '.join(lengths)}; got {' and '.join(given) or 'none'}"
+                f"give exactly one of {', '.join(lengths)}; got {' and '.join(set_keys) or 'none'}"
             )
         if (self.threads or 0) > MAX_THREADS:
             raise ValueError(f"threads = {self.threads}: the limit is {MAX_THREADS:,}")
@@ -130,34 +138,43 @@ class Train(Table):
 
 
 class TopologyConfig(Table):
-    """[topology]: groups of ranks, where they are not nodes."""
+    """The [topology] section: defines groups of ranks, which are the nodes by default."""
 
     groups: list[list[int]] | str = "node"
-    """The scope "group": "node", "numa", "switch", "world", "size:N" (N consecutive ranks each),
-    "nodes:N" (N consecutive nodes), or lists of ranks that hold every rank once."""
+    """The groups that scope "group" refers to: "node", "numa", "switch", "world", "size:N" (N
+    consecutive ranks each), "nodes:N" (N consecutive nodes), or lists of ranks that contain every
+    rank once.
+    """
 
 
 class Evaluate(Table):
-    """When the held-out set is measured; always once more at the end."""
+    """The [evaluate] section: when to evaluate on the validation set, and early stopping.
+
+    There is always an evaluation at the end of the run.
+    """
 
     every_epochs: float = Field(default=1.0, ge=0)
-    """Evaluate each time so many epochs have passed; 0 = only by steps and at the end."""
+    """Evaluate every this many epochs; 0 = only by steps and at the end."""
     every_steps: int | None = Field(default=None, ge=1)
-    """Evaluate each time so many steps have passed, also."""
+    """Also evaluate every this many steps."""
     batch: int = Field(default=250, ge=1)
     """Samples per forward pass and rank."""
     replicas: Literal["never", "end", "always"] = "end"
-    """When every replica is measured beside their average ([[sync]] rules); each measures the whole
-    held-out set."""
+    """Selects when each replica is evaluated in addition to their average ([[sync]] rules). Every
+    replica processes the whole validation set.
+    """
     metrics: str = Field(default="", pattern=f"{PATTERN}|^$")
-    """Function of your own, as "package.module:function": it gets all outputs and targets of the
-    held-out set in order, and returns a dictionary of numbers. The outputs are what the model's
-    method `predict` returns, if it has one."""
+    """A custom metrics function, as "package.module:function". It receives all outputs and targets
+    of the validation set in order, and returns a dictionary of numbers. The outputs come from the
+    model's `predict` method, if it has one.
+    """
     keep_best: str = ""
-    """Keep the model of the best evaluation in best.safetensors: the smallest "loss" or
-    "rmse", the largest "accuracy" or number of `metrics`; "-mae" for its smallest."""
+    """Save the model with the best validation metric as best.safetensors: the smallest "loss" or
+    "rmse", or the largest "accuracy" or value of `metrics`. A leading minus, as in "-mae", selects
+    the smallest value.
+    """
     patience: int = Field(default=0, ge=0)
-    """End the run after so many evaluations without a better one; 0 = never."""
+    """Early stopping: end the run after this many evaluations without improvement; 0 = never."""
 
     @model_validator(mode="after")
     def _best(self) -> Evaluate:
@@ -167,14 +184,14 @@ class Evaluate(Table):
 
 
 class WatchdogConfig(Table):
-    """What happens when some rank stops moving."""
+    """The [watchdog] section: timeouts to warn about and to abort a run in which a rank hangs."""
 
     heartbeat_s: DurationS = Field(default=5.0, gt=0)
-    """Each rank reports its place to rank 0 this often."""
+    """Interval at which each rank reports its progress to rank 0."""
     warn_s: DurationS = Field(default=60.0, gt=0)
-    """Name the waiting and the missing ranks once the run has stood still so long."""
+    """Name the waiting and the missing ranks once the run has hung for this long."""
     abort_s: DurationS = Field(default=1800.0, ge=0)
-    """End all ranks (exit code 70) once the run has stood still so long; 0 = never."""
+    """Abort all ranks (exit code 70) once the run has hung for this long; 0 = never."""
 
     @model_validator(mode="after")
     def _order(self) -> WatchdogConfig:
@@ -186,21 +203,22 @@ class WatchdogConfig(Table):
 
 
 class Method(Table):
-    """A table of which there are several kinds, among them classes of the user's own."""
+    """A configuration section whose `kind` key selects a built-in or custom implementation."""
 
     kind: str = ""
-    """Which one; a class of your own is "package.module:Class"."""
+    """The implementation to use; a user-defined class is "package.module:Class"."""
 
     @model_validator(mode="before")
     @classmethod
-    def _is_known_by_its_place(cls, given: Any) -> Any:
-        if isinstance(given, dict) and _is_own(cls):
-            return {"kind": f"{cls.__module__}:{cls.__qualname__}"} | given
-        return given
+    def _is_known_by_its_place(cls, values: Any) -> Any:
+        """Default the `kind` of a user-defined class to its import path, "module:Class"."""
+        if isinstance(values, dict) and _is_own(cls):
+            return {"kind": f"{cls.__module__}:{cls.__qualname__}"} | values
+        return values
 
     @property
     def label(self) -> str:
-        """Its kind without the module, for names of numbers and of parts of a checkpoint."""
+        """The `kind` without its module, used in metric names and checkpoint component names."""
         return self.kind.rpartition(":")[2]
 
 
@@ -214,121 +232,127 @@ _CALLED = {
     "evaluate.metrics": "outputs, targets",
     "lr.schedule": "epoch, epochs",
 }
-"""How a user's function is called, for messages."""
+"""The arguments that hpctrain passes to a user-defined function, for error messages."""
 _OWN = ("exchange", "sync", "regulariser")
-"""Tables whose `kind` may name a class of the user's own; [batch] too."""
+"""Sections whose `kind` may name a user-defined class. [batch] may too; it is listed above."""
 
 
 def load_function(table: str, kind: str, *positional: Any, **keywords: Any) -> Callable[..., Any]:
-    """The function that a `kind` names, after checking that it takes these arguments. Local.
+    """Import the function that a `kind` names, and check that it accepts these arguments. Local.
 
-    Modules are looked for where Python looks, and after that in the working directory, unless that
-    is a place such as /tmp, where anybody may put some.
+    Modules are searched on Python's path and then in the working directory, unless that is a
+    world-writable folder such as /tmp.
 
     Args:
-        table: "model", "data", ... for messages; or a whole key, such as "data.collate".
+        table: The section for messages ("model", "data"), or a full key such as "data.collate".
         kind: "package.module:function".
-        positional: What hpctrain passes.
-        keywords: The table's `args`.
+        positional: The arguments that hpctrain passes.
+        keywords: The section's `args`.
 
     Raises:
-        ConfigError: module or function is missing, is one of Python's own (os:system), or the
-            arguments do not fit.
+        ConfigError: The module or function is missing or belongs to the standard library
+            (os:system), or the arguments do not match.
     """
-    where = f'{_key(table)} = "{kind}"'
-    function = _named(where, kind)
+    setting = f'{_key(table)} = "{kind}"'
+    function = _named(setting, kind)
     if not callable(function):
-        raise ConfigError(f"{where} is {function!r}, not a function")
+        raise ConfigError(f"{setting} is {function!r}, not a function")
     try:
         inspect.signature(function).bind(*positional, **keywords)
     except TypeError as error:
-        own = "" if "." in table else f"; [{table}.args] must match its keyword arguments"
+        hint = "" if "." in table else f"; [{table}.args] must match its keyword arguments"
         raise ConfigError(
-            f"{where} does not take these arguments: {error}. It is called as "
-            f"{kind.partition(':')[2]}({_CALLED[table] if positional else '**args'}){own}"
+            f"{setting} does not take these arguments: {error}. It is called as "
+            f"{kind.partition(':')[2]}({_CALLED[table] if positional else '**args'}){hint}"
         ) from error
     except ValueError:
-        pass  # some that are written in C do not say what they take
+        pass  # some functions written in C have no signature
     return function  # type: ignore[no-any-return] # whatever the user's function is
 
 
-def _named(where: str, kind: str) -> Any:
-    """What a `kind` names, a function or a class of the user's own. Local.
+def _named(setting: str, kind: str) -> Any:
+    """Import and return the user-defined function or class that a `kind` names. Local.
 
     Raises:
-        ConfigError: as `load_function`.
+        ConfigError: The module or attribute is missing, or belongs to the standard library.
     """
     module_name, _, name = kind.partition(":")
     _look_in_working_directory()
     if _is_of_python(module_name):
-        raise _not_made_for_this(where)
+        raise _not_made_for_this(setting)
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         package, _, attribute = (error.name or "").rpartition(".")
-        named = f"{module_name}.".startswith(f"{error.name}.")
-        if named and package in sys.modules and hasattr(sys.modules[package], attribute):
+        is_module_missing = f"{module_name}.".startswith(f"{error.name}.")
+        if (
+            is_module_missing
+            and package in sys.modules
+            and hasattr(sys.modules[package], attribute)
+        ):
             path = f"{module_name.removeprefix(f'{package}.')}.{name}"
             raise ConfigError(
-                f'{where}: {error.name} is no module; write "{package}:{path}"'
+                f'{setting}: {error.name} is not a module; write "{package}:{path}"'
             ) from error
         raise ConfigError(
-            f"{where}: {error}. Python must find the module on every rank: start in its folder "
+            f"{setting}: {error}. Python must find the module on every rank: start in its folder "
             "(not in one where everybody may put files, such as /tmp), install it, or set "
             "PYTHONPATH"
         ) from error
     try:
-        found: Any = module
+        target: Any = module
         for part in name.split("."):
-            if found is not module and _belongs_to_python(found):
-                raise _not_made_for_this(where)
-            found = getattr(found, part)
+            if target is not module and _belongs_to_python(target):
+                raise _not_made_for_this(setting)
+            target = getattr(target, part)
     except AttributeError as error:
         if module_name == "__main__":
             raise ConfigError(
-                f"{where}: a notebook or script defines {name}, and this is another process, which "
-                "does not see it (data.workers are such too). Put it into a file, such as mine.py, "
+                f"{setting}: a notebook or script defines {name}, and this is another process, "
+                "which cannot import it (nor can data.workers). Put it into a file, such as mine.py, "
                 f'import mine, and give mine.{name}, or "mine:{name}"'
             ) from None
         raise ConfigError(
-            f'{where}: {error}. Write "package.module:name" with a function or class that the '
+            f'{setting}: {error}. Write "package.module:name" with a function or class that the '
             "module defines"
         ) from error
-    called = found
-    while isinstance(called, functools.partial):
-        called = called.func
-    if (inspect.isroutine(called) or inspect.isclass(called)) and _is_of_python(called.__module__):
-        raise _not_made_for_this(where)
-    return found
+    unwrapped = target
+    while isinstance(unwrapped, functools.partial):
+        unwrapped = unwrapped.func
+    if (inspect.isroutine(unwrapped) or inspect.isclass(unwrapped)) and _is_of_python(
+        unwrapped.__module__
+    ):
+        raise _not_made_for_this(setting)
+    return target
 
 
 @dataclass(frozen=True)
 class Kinds:
-    """Marks a union of tables: `kind` says which of them reads the keys.
+    """Pydantic annotation for a union of configuration classes, discriminated by their `kind` key.
 
-    A table is made ready when it is first read, as a run needs one of each union. Where a member is
-    the base of a room's tables, a `kind` may name a class of the user's own that derives from it;
-    where one has no `kind` by default, a function, which that table calls.
+    A class's validator is built on first use, since a run needs only one member of each union. If a
+    member is the base class of a subpackage's sections, `kind` may name a user-defined subclass. If
+    a member has no default `kind`, it may name a function, which that member calls.
     """
 
     table: str
-    """"exchange", "sync", ... for messages."""
+    """The section's name for error messages, such as "exchange" or "sync"."""
     default: str | None = None
-    """The kind of a table that names none."""
+    """The kind to use if the section has no `kind` key."""
 
     def __get_pydantic_core_schema__(
         self, source: Any, handler: GetCoreSchemaHandler
     ) -> core_schema.CoreSchema:
-        """What reads such a table."""
+        """Return a pydantic schema that validates a section with the class its `kind` selects."""
         members = get_args(source)
 
-        def read(value: Any) -> Any:
+        def validate(value: Any) -> Any:
             if isinstance(value, members):
                 return value
             return self._class_for(value, members).model_validate(value)
 
         return core_schema.no_info_plain_validator_function(
-            read,
+            validate,
             serialization=core_schema.simple_ser_schema("any"),
             metadata={"members": members},
         )
@@ -336,46 +360,46 @@ class Kinds:
     def __get_pydantic_json_schema__(
         self, schema: core_schema.CoreSchema, handler: GetJsonSchemaHandler
     ) -> dict[str, Any]:
-        """One of the members; of the user's own class any key, as that is for it to say."""
-        every = schema["metadata"]["members"]
-        open_to_all = any(map(_is_own, every))
-        # Where there is a table for functions, it has the keys of both.
-        members = [one for one in every if not (_is_own(one) and any(map(_calls, every)))]
-        found = handler(core_schema.union_schema([_by_name(one) for one in members]))["anyOf"]
-        for member, reference in zip(members, found, strict=True):
-            if _is_own(member) or (_calls(member) and open_to_all):
-                whole = handler.resolve_ref_schema(reference)
-                whole["additionalProperties"] = True
-                whole["properties"]["kind"] = {"type": "string", "pattern": PATTERN}
-                whole["required"] = sorted({*whole.get("required", ()), "kind"})
-        return {"oneOf": found}
+        """Return the union's JSON schema: one of the members, with any keys for a custom class."""
+        all_members = schema["metadata"]["members"]
+        allows_custom = any(map(_is_own, all_members))
+        # A member for functions also covers the keys of user-defined classes.
+        members = [m for m in all_members if not (_is_own(m) and any(map(_calls, all_members)))]
+        references = handler(core_schema.union_schema([_by_name(m) for m in members]))["anyOf"]
+        for member, reference in zip(members, references, strict=True):
+            if _is_own(member) or (_calls(member) and allows_custom):
+                definition = handler.resolve_ref_schema(reference)
+                definition["additionalProperties"] = True
+                definition["properties"]["kind"] = {"type": "string", "pattern": PATTERN}
+                definition["required"] = sorted({*definition.get("required", ()), "kind"})
+        return {"oneOf": references}
 
     def _class_for(self, value: Any, members: Sequence[type[Table]]) -> type[Table]:
-        """The class that checks the keys.
+        """Return the configuration class that the `kind` key of a section selects.
 
         Raises:
-            PydanticKnownError: the table names no kind, or one that there is not.
-            PydanticCustomError: it names one that cannot be used; with what is missing.
+            PydanticKnownError: The `kind` is missing or unknown.
+            PydanticCustomError: The `kind` names something unusable; the message says why.
         """
         kind = value.get("kind", self.default) if isinstance(value, dict) else None
         if kind is None:
             raise PydanticKnownError("union_tag_not_found", {"discriminator": "kind"})
-        known = {
+        builtin = {
             member.model_fields["kind"].default: member
             for member in members
             if not _calls(member) and not _is_own(member)
         }
-        if kind in known:
-            return known[kind]
+        if kind in builtin:
+            return builtin[kind]
         if not isinstance(kind, str) or ":" not in kind:
             word = "function" if any(map(_calls, members)) else "Class"
-            own = [f"package.module:{word}"] if len(known) < len(members) else []
+            custom = [f"package.module:{word}"] if len(builtin) < len(members) else []
             context = {"discriminator": "kind", "tag": str(kind)}
-            context["expected_tags"] = ", ".join(f"'{name}'" for name in [*known, *own])
+            context["expected_tags"] = ", ".join(f"'{name}'" for name in [*builtin, *custom])
             raise PydanticKnownError("union_tag_invalid", context)
         if ".py:" in kind and re.fullmatch(PATTERN, kind):
-            why = f'{self.table}.kind = "{kind}": write "{kind.replace(".py:", ":")}"'
-            raise PydanticCustomError("own", "{why}", {"why": why})
+            message = f'{self.table}.kind = "{kind}": write "{kind.replace(".py:", ":")}"'
+            raise PydanticCustomError("own", "{why}", {"why": message})
         function = next(filter(_calls, members), None)
         base = next(filter(_is_own, members), None)
         if base is None:
@@ -386,135 +410,140 @@ class Kinds:
     def _own_class(
         self, value: Mapping[str, Any], kind: str, base: type[Table], function: type[Table] | None
     ) -> type[Table]:
-        where = f'{self.table}.kind = "{kind}"'
+        """Import a user-defined configuration class, or return `function` if `kind` names none."""
+        setting = f'{self.table}.kind = "{kind}"'
         try:
-            found = _named(where, kind)
+            target = _named(setting, kind)
         except ConfigError as error:
             if function and function.model_fields.keys() >= value.keys():
-                return function  # it is called, and missed, when training starts
+                return function  # the import fails again, and is reported, when training starts
             raise PydanticCustomError("own", "{why}", {"why": str(error)}) from None
-        if function and not (inspect.isclass(found) and issubclass(found, Table)):
+        if function and not (inspect.isclass(target) and issubclass(target, Table)):
             return function
-        if why := _unfit(found, base):
-            raise PydanticCustomError("own", "{why}", {"why": f"{where} {why}"})
-        return found  # type: ignore[no-any-return] # a class that `base` is a base of
+        if problem := _unfit(target, base):
+            raise PydanticCustomError("own", "{why}", {"why": f"{setting} {problem}"})
+        return target  # type: ignore[no-any-return] # a subclass of `base`
 
 
 def _by_name(table: type[Table]) -> core_schema.CoreSchema:
-    """A table's schema with the name under which a JSON schema defines it."""
+    """Return a class's pydantic schema with the `ref` under which the JSON schema defines it."""
     table.model_rebuild()
     schema: Any = dict(table.__pydantic_core_schema__)
-    named = {"ref": f"{table.__module__}.{table.__qualname__}:{id(table)}"}
+    ref = {"ref": f"{table.__module__}.{table.__qualname__}:{id(table)}"}
     if schema["type"] == "definitions":
-        return schema | {"schema": schema["schema"] | named}  # type: ignore[no-any-return]
-    return schema | named  # type: ignore[no-any-return]
+        return schema | {"schema": schema["schema"] | ref}  # type: ignore[no-any-return]
+    return schema | ref  # type: ignore[no-any-return]
 
 
-def _unfit(found: Any, base: type[Table]) -> str:
-    """Why something cannot be a table of the user's own; "" where it can."""
-    if not inspect.isclass(found) or not issubclass(found, base):
-        what = "another class" if inspect.isclass(found) else f"a {type(found).__name__}"
-        room = base.__module__.removesuffix(".config")
+def _unfit(target: Any, base: type[Table]) -> str:
+    """Return why an object is not a valid user-defined subclass of `base`, or "" if it is valid."""
+    if not inspect.isclass(target) or not issubclass(target, base):
+        actual = "another class" if inspect.isclass(target) else f"a {type(target).__name__}"
+        package = base.__module__.removesuffix(".config")
         return (
-            f"is {what}; write a class that derives from {room}.{base.__name__}, with the table's "
-            "keys as its fields"
+            f"is {actual}; write a class that derives from {package}.{base.__name__}, with the "
+            "section's keys as its fields"
         )
-    if not _is_own(found):
-        return "has a field `kind`: leave it out, the class is known by its place"
-    if missing := sorted(getattr(found, "__abstractmethods__", ())):
-        return f"lacks the method {', '.join(missing)}, which makes what runs"
+    if not _is_own(target):
+        return "has a field `kind`: remove it; the class is identified by its import path"
+    if missing := sorted(getattr(target, "__abstractmethods__", ())):
+        return f"lacks the method {', '.join(missing)}, which builds the implementation"
     return ""
 
 
 def _is_own(table: type[Table]) -> bool:
+    """Return True for a custom configuration class or its base, whose default `kind` is ""."""
     return bool(table.model_fields["kind"].default == "")
 
 
 def _calls(table: type[Table]) -> bool:
-    """Whether its `kind` names a function."""
+    """Return True if the `kind` of this configuration class names a user-defined function."""
     return table.model_fields["kind"].is_required()
 
 
 def own_class(kind: object) -> type[Table] | None:
-    """The class that a `kind` names, if it has been loaded. Local."""
+    """Return the configuration class that a `kind` names, if its module is imported. Local."""
     module, _, name = str(kind).partition(":")
-    found = getattr(sys.modules.get(module), name, None) if name else None
-    return found if inspect.isclass(found) and issubclass(found, Table) else None
+    target = getattr(sys.modules.get(module), name, None) if name else None
+    return target if inspect.isclass(target) and issubclass(target, Table) else None
 
 
 def functions_from_elsewhere(tree: Mapping[str, Any], near: Path) -> Iterator[str]:
-    """What a configuration calls that lies neither in `near` nor in the working directory.
+    """Find the functions named in a configuration that come from outside the run's folders. Local.
 
-    Local; loads nothing.
+    Nothing is imported.
 
     Args:
-        tree: The configuration's tables.
-        near: A folder.
+        tree: The parsed configuration.
+        near: A folder whose modules are not reported, like those of the working directory.
 
     Yields:
-        Key, function and file of each, as a text.
+        A string with the key, the function and its file, for each such function.
     """
     _look_in_working_directory()
     for key in map(_key, (*_CALLED, *_OWN)):
         for kind in _values(tree, key.split(".")):
             if isinstance(kind, str) and re.fullmatch(PATTERN, kind):
-                place = _place_of(kind.partition(":")[0])
-                if place is None or place.parent not in (near.resolve(), Path.cwd()):
-                    yield f'{key} = "{kind}"' + (f" ({place})" if place else "")
+                location = _place_of(kind.partition(":")[0])
+                if location is None or location.parent not in (near.resolve(), Path.cwd()):
+                    yield f'{key} = "{kind}"' + (f" ({location})" if location else "")
 
 
 def _values(tree: Any, path: Sequence[str]) -> Iterator[Any]:
-    """What stands under a key, in every table of a list."""
+    """Yield the values at a key path of the configuration, descending into lists of sections."""
     if not path:
         yield tree
     elif isinstance(tree, list):
-        for one in tree:
-            yield from _values(one, path)
+        for section in tree:
+            yield from _values(section, path)
     elif isinstance(tree, Mapping):
         yield from _values(tree.get(path[0]), path[1:])
 
 
 def _key(table: str) -> str:
+    """Return "SECTION.kind" for a section's name, and a dotted key unchanged."""
     return table if "." in table else f"{table}.kind"
 
 
 def _look_in_working_directory() -> None:
+    """Append the working directory to `sys.path`, unless it is a shared folder such as /tmp."""
     mode = os.stat(".").st_mode
-    for_all = mode & stat.S_ISVTX and mode & stat.S_IWOTH
-    if not for_all and os.getcwd() not in sys.path and "" not in sys.path:
+    is_shared = mode & stat.S_ISVTX and mode & stat.S_IWOTH
+    if not is_shared and os.getcwd() not in sys.path and "" not in sys.path:
         sys.path.append(os.getcwd())
 
 
 def _place_of(module: str) -> Path | None:
-    """File or folder of a module's outermost package; None where it has none. Loads nothing."""
+    """Return the file or folder of a module's top-level package, or None. Imports nothing."""
     name = module.partition(".")[0]
     try:
-        found = importlib.util.find_spec(name)
-    except ValueError:  # the program itself
+        spec = importlib.util.find_spec(name)
+    except ValueError:  # __main__ has no spec
         file = getattr(sys.modules[name], "__file__", None)
     else:
-        folders = list(found.submodule_search_locations or ()) if found else []
-        file = folders[0] if folders else found.origin if found and found.has_location else None
+        folders = list(spec.submodule_search_locations or ()) if spec else []
+        file = folders[0] if folders else spec.origin if spec and spec.has_location else None
     return Path(file).resolve() if file else None
 
 
 def _is_of_python(module: str | None) -> bool:
-    """Whether it is one of Python's own modules, and no file of a person that is called so."""
+    """Return True if a module is in the standard library and no user's file shadows it."""
     if not module or module.partition(".")[0] not in sys.stdlib_module_names:
         return False
-    place = _place_of(module)
-    return place is None or place.is_relative_to(Path(os.__file__).parent.resolve())
+    location = _place_of(module)
+    return location is None or location.is_relative_to(Path(os.__file__).parent.resolve())
 
 
 def _belongs_to_python(owner: Any) -> bool:
-    """Whether a part of a dotted name is a module, class or object of Python's own library."""
+    """Return True for a module, class or instance from Python's standard library."""
     if inspect.ismodule(owner):
         return _is_of_python(owner.__name__)
     return _is_of_python((owner if inspect.isclass(owner) else type(owner)).__module__)
 
 
-def _not_made_for_this(where: str) -> ConfigError:
+def _not_made_for_this(setting: str) -> ConfigError:
+    """Build the error for a `kind` that names something in Python's standard library."""
     return ConfigError(
-        f"{where}: functions of Python's own library are not made for this. Name one of yours, in "
-        "a file not called like one of Python's modules, or one of a package such as torchvision"
+        f"{setting}: functions of Python's standard library are not allowed. Name your own, in "
+        "a file not named like a standard module, or one from a package such as torchvision"
     )

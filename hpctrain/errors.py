@@ -1,7 +1,7 @@
-"""Errors a person can act on, each tied to one documented exit code (docs/operations.md).
+"""Exceptions that the user can act on, each with a documented exit code (docs/operations.md).
 
-A message says what was given, what is allowed and what to do. Everything else that escapes is a
-defect of hpctrain and ends with code 70 and a traceback.
+A message states what was given, what is allowed and what to do. Any other exception that escapes is
+a bug in hpctrain, and ends the process with a traceback and exit code 70.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ EXIT_DATA = 65
 EXIT_BACKEND = 69
 EXIT_INTERNAL = 70
 EXIT_PROCESS_LOST = 71
-"""A node, a rank or a data worker died or did not answer; the run can be resumed."""
+"""A node, a rank or a data worker died or stopped responding. The run can be resumed."""
 EXIT_CANNOT_WRITE = 73
 EXIT_STOPPED = 75
-"""Stopped early on request; the checkpoint is good: run the same command again."""
+"""The run stopped early on request and wrote a checkpoint. The same command resumes it."""
 EXIT_CONFIG = 78
 
 
@@ -34,46 +34,49 @@ _SEEN = (
 
 
 def printable(text: str) -> str:
-    """Text as it may go to a terminal, whoever wrote it. Local.
+    """Make untrusted text safe to print on a terminal. Local.
 
-    Colours are dropped. Other control characters, and those that turn the direction of writing, are
-    shown as symbols: they could clear the screen, set its title, or hide what stands there.
+    ANSI colors are removed. Other control characters and bidirectional overrides are shown as
+    symbols, because they could clear the screen, set the window title or hide text.
     """
     return _COLOUR.sub("", text).translate(_SEEN)
 
 
 class HpctrainError(Exception):
-    """Base of every error with a remedy; `exit_code` is the process's exit code."""
+    """Base class of all errors that the user can act on. `exit_code` is the process's exit code."""
 
     exit_code = EXIT_INTERNAL
 
 
 class UsageError(HpctrainError):
-    """The command line does not fit."""
+    """A command-line option or a function argument is invalid."""
 
     exit_code = EXIT_USAGE
 
 
 class ConfigError(HpctrainError):
-    """The configuration is wrong: names the file, table and key, and what is allowed."""
+    """The configuration is invalid. The message names the file, section, key and allowed values."""
 
     exit_code = EXIT_CONFIG
 
 
 class DataError(HpctrainError):
-    """Input data are missing, truncated, corrupt or of the wrong shape: names file and offset."""
+    """Input data is missing, truncated, corrupt or of the wrong shape.
+
+    The message names the file and the offset.
+    """
 
     exit_code = EXIT_DATA
 
 
 class WorkerLost(DataError):
-    """A process that reads data was killed; the run can resume from its last checkpoint."""
+    """A data-loading worker process was killed. The run can resume from its last checkpoint."""
 
     exit_code = EXIT_PROCESS_LOST
 
 
 class BackendError(HpctrainError):
-    """A library, launcher or device that the run needs is unavailable or does not fit."""
+    """A library, launcher or device that the run needs is unavailable or incompatible."""
 
     exit_code = EXIT_BACKEND
 
@@ -85,45 +88,45 @@ class WriteError(HpctrainError):
 
 
 class NonFinite(HpctrainError):
-    """The loss, a gradient or the state to be saved holds inf or NaN; raised on all ranks alike."""
+    """The loss, a gradient or the state to checkpoint contains inf or NaN. Raised on all ranks."""
 
     exit_code = EXIT_INTERNAL
 
 
 class NewerFormat(HpctrainError):
-    """A file is in a format that only a newer hpctrain knows.
+    """A file has a format version that only a newer hpctrain can read.
 
-    No `DataError`, since nothing is damaged: the start ends, instead of passing over the file and
-    overwriting it later.
+    This is not a `DataError`, because nothing is damaged: the launch must fail, instead of skipping
+    the file and overwriting it later.
     """
 
     exit_code = EXIT_DATA
 
 
-def require_format(found: object, known: int, path: Path) -> None:
-    """Local. Let a file's format pass if this hpctrain knows it.
+def require_format(version: object, supported: int, path: Path) -> None:
+    """Raise an error if a file's format version is too new for this hpctrain. Local.
 
     Args:
-        found: What the file says, an integer from 1; None where it says nothing, as files written
-            before they had a format do.
-        known: The newest format that this hpctrain reads.
+        version: The version that the file states, an integer from 1. None is accepted too: files
+            written before formats had versions state none.
+        supported: The newest version that this hpctrain reads.
         path: The file, for the message.
 
     Raises:
-        NewerFormat: `found` is any other value.
+        NewerFormatError: `version` has any other value.
     """
-    if found is None or (isinstance(found, int) and found <= known):
+    if version is None or (isinstance(version, int) and version <= supported):
         return
     writer = release_of(path)
     raise NewerFormat(
-        f"{path}: written by a newer hpctrain{f', {writer}' if writer else ''} (format {found}; "
-        f"this one reads up to {known}). Nothing was changed; use the hpctrain that wrote it, or a "
-        "newer one"
+        f"{path}: written by a newer hpctrain{f', {writer}' if writer else ''} (format {version}; "
+        f"this one reads up to {supported}). Nothing was changed; use the hpctrain that wrote it, "
+        "or a newer one"
     )
 
 
 def release_of(path: Path) -> str | None:
-    """Version of the hpctrain that last ran in the run folder around `path`, if that is known.
+    """Return the hpctrain version that last ran in the run folder around `path`, if known.
 
     Local.
     """
@@ -137,5 +140,5 @@ def release_of(path: Path) -> str | None:
 
 
 def say(text: str) -> None:
-    """A sentence for the person who started the script or run, beside its output. Local."""
+    """Print a message for the user to stderr, prefixed with "hpctrain: ". Local."""
     print(printable(f"hpctrain: {text}"), file=sys.stderr, flush=True)

@@ -1,8 +1,9 @@
-"""What a checkpoint holds of one component: named tensors with a placement, and counters.
+"""The checkpointed state of one component: named tensors with a placement, and counters.
 
-Every component with memory (parameters, optimiser, exchange, sync rule, batch policy, sample
-order, random generators) offers a `State` and takes one back. Each tensor declares where it lives
-and what a change of the number of ranks does to it, so that checkpoint code needs no special cases.
+Every stateful component (parameters, optimizer, gradient exchange, sync rule, batch policy,
+sampler, RNGs) returns a `State` and can load one. Each tensor declares how it is distributed over
+the ranks and what happens to it when the world size changes, so the checkpoint code needs no
+special cases.
 """
 
 from __future__ import annotations
@@ -15,42 +16,51 @@ if TYPE_CHECKING:
     import torch
 
 Placement = Literal["replicated", "replica", "per_rank", "shard", "pieces"]
-"""replicated: equal on all ranks; replica: equal on the ranks of one replica, written by the first
-of them; per_rank: each rank its own; shard: contiguous pieces, in rank order, of one flat vector;
-pieces: see `Pieces`."""
+"""Describes how a checkpointed tensor is distributed over the ranks.
+
+replicated: identical on all ranks.
+replica: identical on the ranks of one replica, and written by the first of them.
+per_rank: different on every rank.
+shard: contiguous slices of one flat vector, in rank order.
+pieces: arbitrary ranges of a flat vector; see `PieceLayout`.
+"""
 
 Resize = Literal["keep", "sum", "mean", "reset"]
-"""What another number of ranks does.
+"""Describes how a checkpointed tensor is restored at a different world size.
 
-keep: `replicated` and `shard` only; the value is the same whole vector (a shard is re-cut).
-sum: new rank r takes the sum of the old ranks congruent to r modulo the new number of ranks
-     (zeros when there are none), so that the sum over ranks is conserved. Of `pieces`, the same
-     with parties in place of ranks.
-mean: every new rank takes the mean over the old ranks, or of `replica` over the old replicas.
-reset: the tensor is left out of the loaded state; the component starts it afresh.
+keep: the full value stays the same (`replicated` and `shard` only; shards are re-split).
+sum: new rank r gets the sum of the old ranks congruent to r modulo the new world size
+     (zeros if there are none), so the sum over ranks is conserved. For `pieces`, the same
+     holds with compression groups in place of ranks.
+mean: every new rank gets the mean over the old ranks, or for `replica` over the old replicas.
+reset: the tensor is omitted from the loaded state, and the component initializes it again.
 """
 
 Counter = int | float | str | bool | None
 
 CHANNELS_LAST = "channels_last."
-"""In front of a weight's name, a counter of its model: so it lies in all flat vectors."""
+"""Prefix of a model's counters that name the weights stored channels-last in flat vectors."""
 CONTENT = "content"
-"""The counter with an object's packed `state_dict()`; its tensors are named by their index."""
+"""Name of the counter with an object's packed `state_dict()`, whose tensors are named by index."""
 EXTRA = "extra"
-"""The counter, and the prefix of the tensors, for what a module's `state_dict()` holds beside its
-parameters and buffers, and for an optimizer's parameters that belong to no saved module."""
+"""Counter name and tensor prefix for the entries of a module's `state_dict()` that are neither
+parameters nor buffers, and for an optimizer's parameters that belong to no saved module.
+"""
 OWN, OWN_LAYOUT = "own", "own.layout"
-"""The prefix of a rank's tensors that differ from rank 0's, and its counters and names as JSON."""
+"""The prefix of a rank's tensors that differ from rank 0's, and the name of the tensor that holds
+this rank's counters and tensor names as JSON.
+"""
 PER_RANK = "per_rank"
-"""The counter of a part that differs between ranks. If the part fits no other world size, it names
-the first tensor that differs; otherwise it is empty."""
+"""Name of the counter that marks a component as differing between ranks. If the component cannot be
+loaded at another world size, the value names the first differing tensor; else it is empty.
+"""
 
 
 def shard_bounds(n: int, rank: int, size: int) -> tuple[int, int]:
-    """Start and end of `rank`'s piece of a flat vector of n elements. Local.
+    """Return the start and end of `rank`'s shard of a flat vector of n elements. Local.
 
-    The one rule by which shards are cut (and re-cut for another number of ranks): the first
-    n mod size ranks hold one element more than the others.
+    All sharding follows this rule, including resharding for another world size: the first n mod
+    size ranks hold one element more than the others.
     """
     base, longer = divmod(n, size)
     start = rank * base + min(rank, longer)
@@ -59,7 +69,7 @@ def shard_bounds(n: int, rank: int, size: int) -> tuple[int, int]:
 
 @dataclass(frozen=True)
 class Span:
-    """Entries of a flat vector: `block` of every `stride`, from `start` on, below `stop`."""
+    """A set of indices of a flat vector: `block` out of every `stride`, within [start, stop)."""
 
     start: int
     stop: int
@@ -68,48 +78,52 @@ class Span:
 
     @staticmethod
     def whole(start: int, stop: int) -> Span:
-        """All entries of [start, stop)."""
+        """Return the range that covers every index in [start, stop)."""
         return Span(start, stop, max(stop - start, 1), max(stop - start, 1))
 
     def indices(self) -> torch.Tensor:
-        """(N,) int64, ascending. Local."""
+        """Return the indices of this range as an ascending (N,) int64 tensor. Local."""
         import torch
 
         starts = torch.arange(self.start, self.stop, self.stride, device="cpu")
-        found = (starts[:, None] + torch.arange(self.block, device="cpu")).flatten()
-        return found[found < self.stop]
+        indices = (starts[:, None] + torch.arange(self.block, device="cpu")).flatten()
+        return indices[indices < self.stop]
 
 
 @dataclass(frozen=True)
 class Pieces:
-    """A party (some ranks) has one flat vector, and this rank's tensor holds these pieces of it.
+    """Maps this rank's tensor to ranges of a flat vector that a group of ranks holds together.
 
-    Pieces may overlap: the vector is the sum of all of them, over the party's ranks. With another
-    number of parties the new ones take the sum of the old, or with "keep", where parties hold the
-    same, one of them each, or with "mean" the mean over all.
+    The group is a compression group, and the vector is typically its error-feedback residual.
+    Pieces may overlap: the vector is the sum of all pieces over the group's ranks. If the number of
+    groups changes, the resize rule decides what a new group gets: with "sum" the sum of old groups,
+    with "keep" (all groups hold the same values) one old group's vector, and with "mean" the mean
+    over all. The field names are keys in checkpoint files.
     """
 
     party: int
+    """The index of this rank's group."""
     parties: int
+    """The number of groups."""
     spans: tuple[Span, ...]
-    """The tensor's entries, one span after another."""
+    """The vector ranges that the tensor's elements belong to, in order."""
     spare: int = 0
-    """So many of the last spans are zero after a change of parties or spans."""
+    """The number of trailing ranges that are restored as zeros if groups or ranges change."""
 
 
 @dataclass(frozen=True)
 class Placed:
-    """A tensor with its placement and resize rule."""
+    """A checkpointed tensor with its distribution over ranks and its rule for resharding."""
 
     tensor: torch.Tensor
     placement: Placement = "replicated"
     resize: Resize = "keep"
     pieces: Pieces | None = None
-    """With placement "pieces"."""
+    """The tensor's ranges in the flat vector; set only for placement "pieces"."""
     owner: int | None = None
-    """With placement "replica": the rank that writes it."""
+    """The rank that writes the tensor; set only for placement "replica"."""
     is_read_anew: ClassVar[bool] = False
-    """Whether each use of `tensor` gives new memory, which the caller may keep."""
+    """True if every access to `tensor` returns new memory, which the caller may keep."""
 
     def __post_init__(self) -> None:
         if (self.placement == "pieces") != (self.pieces is not None):
@@ -123,28 +137,31 @@ class Placed:
 
     @property
     def shape(self) -> torch.Size:
-        """The tensor's shape; for a stored tensor it is known without reading it."""
+        """The tensor's shape, which is available without reading a lazily loaded tensor."""
         return self.tensor.shape
 
 
 @dataclass
 class State:
-    """Named tensors and counters of one component. Counters are equal on all ranks."""
+    """One component's named tensors and counters in a checkpoint.
+
+    Counters are equal on all ranks.
+    """
 
     tensors: dict[str, Placed] = field(default_factory=dict)
     counters: dict[str, Counter] = field(default_factory=dict)
 
     @classmethod
     def nested(cls, parts: Mapping[str, State]) -> State:
-        """One state of several, every name with its part's in front: "PART.NAME". Local."""
-        whole = cls()
+        """Merge several states into one, prefixing each name with its key: "PART.NAME". Local."""
+        merged = cls()
         for name, part in parts.items():
-            whole.tensors |= {f"{name}.{n}": placed for n, placed in part.tensors.items()}
-            whole.counters |= {f"{name}.{n}": counter for n, counter in part.counters.items()}
-        return whole
+            merged.tensors |= {f"{name}.{n}": placed for n, placed in part.tensors.items()}
+            merged.counters |= {f"{name}.{n}": counter for n, counter in part.counters.items()}
+        return merged
 
     def times(self, factor: float) -> State:
-        """A copy, in which what waits to be sent (`pieces`) is `factor` times as much. Local."""
+        """Return a copy with the unsent residuals (`pieces` tensors) scaled by `factor`. Local."""
         tensors = {
             name: replace(
                 placed, tensor=placed.tensor * factor if placed.pieces else placed.tensor.clone()
@@ -154,7 +171,10 @@ class State:
         return State(tensors, dict(self.counters))
 
     def below(self, part: str) -> State:
-        """One part of a `nested` state; empty where it has none. Local."""
+        """Extract the sub-state with the name prefix `part`, the inverse of `nested`. Local.
+
+        The result is empty if no name has that prefix.
+        """
         prefix = f"{part}."
         return State(
             {n.removeprefix(prefix): p for n, p in self.tensors.items() if n.startswith(prefix)},
@@ -163,14 +183,20 @@ class State:
 
 
 class Stateful(Protocol):
-    """A component whose state goes into checkpoints."""
+    """Protocol of a component whose state is saved in checkpoints and restored on resume."""
 
     def state(self) -> State:
-        """The present state. Local. Tensors may alias live memory: the caller copies."""
+        """Return the component's current state for a checkpoint. Local.
+
+        Tensors may alias live memory, so the caller must copy them.
+        """
         ...
 
     def load_state(self, state: State) -> None:
-        """Take a state back. Local. Tensors absent from `state` (resize = reset) start afresh."""
+        """Restore the component from a checkpointed state. Local.
+
+        Tensors that are absent from `state` (resize = reset) start from their initial values.
+        """
         ...
 
 

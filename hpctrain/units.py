@@ -1,4 +1,4 @@
-"""Sizes and durations: as people read them, and as people and schedulers write them."""
+"""Formatting and parsing of byte sizes, durations and node-hour budgets."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import overload
 from hpctrain.errors import UsageError
 
 UNKNOWN = "-"
-"""What stands for a number that is NaN."""
+"""The placeholder printed for a value that is NaN or missing."""
 _TIMES_S = {"d": 86400.0, "h": 3600.0, "min": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
 _LETTERS_S = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _NODE_HOURS = r"(\d{1,9}(?:\.\d{1,9})?)\s*node[ -]?(?:hours?|h)"
@@ -18,28 +18,28 @@ _LIMITS = (
     (r"(\d{1,9}):(\d{1,9})", (60, 1)),
     (r"(\d{1,9})-(\d{1,9})(?::(\d{1,9}))?", (86400, 3600, 60)),
 )
-"""How SLURM and PBS write a time: [D-]H:M:S, M:S, D-H[:M]; seconds of each part."""
+"""SLURM and PBS time formats ([D-]H:M:S, M:S, D-H[:M]), each with the seconds per field."""
 
 
 def size_unit(n_bytes: float) -> tuple[str, int]:
-    """The largest unit that is not more than this, and its bytes. Local, pure."""
+    """Return the largest decimal unit that does not exceed `n_bytes`, and its size. Local, pure."""
     return _unit(n_bytes, 1000, ("B", "kB", "MB", "GB", "TB"))
 
 
 def size_text(n_bytes: float) -> str:
-    """Bytes for people: "12.3 MB". Local, pure."""
+    """Format a byte count in decimal units, such as "12.3 MB". Local, pure."""
     unit, size = size_unit(n_bytes)
     return _with(unit, n_bytes / size)
 
 
 def memory_text(n_bytes: float) -> str:
-    """Bytes for people, as systems tell memory and free space: "8 MiB". Local, pure."""
+    """Format an amount of memory or disk space in binary units, such as "8 MiB". Local, pure."""
     unit, size = _unit(n_bytes, 1024, ("B", "KiB", "MiB", "GiB", "TiB"))
     return _with(unit, n_bytes / size)
 
 
 def time_text(duration_s: float) -> str:
-    """Seconds for people: "2.5 h", "90 s", "4.2 ms". Local, pure."""
+    """Format seconds in a suitable unit, such as "2.5 h", "90 s" or "4.2 ms". Local, pure."""
     for unit, length_s in _TIMES_S.items():
         if duration_s >= length_s * (2 if length_s > 1 else 1):
             return _with(unit, duration_s / length_s)
@@ -47,21 +47,21 @@ def time_text(duration_s: float) -> str:
 
 
 def clock_text(duration_s: float, *, days: bool = False) -> str:
-    """HH:MM:SS, or D-HH:MM:SS from one day on if `days`. Local, pure."""
-    whole, rest = divmod(round(duration_s), 86400) if days else (0, round(duration_s))
+    """Format seconds as HH:MM:SS, or with `days` as D-HH:MM:SS from one day on. Local, pure."""
+    n_days, rest = divmod(round(duration_s), 86400) if days else (0, round(duration_s))
     text = f"{rest // 3600:02}:{rest // 60 % 60:02}:{rest % 60:02}"
-    return f"{whole}-{text}" if whole else text
+    return f"{n_days}-{text}" if n_days else text
 
 
-def seconds(given: object) -> float:
-    """Of a number, "90s", "30m", "4h", "2d" or "HH:MM:SS". Local, pure.
+def seconds(value: object) -> float:
+    """Convert a number, "90s", "30m", "4h", "2d" or "HH:MM:SS" to seconds. Local, pure.
 
     Raises:
-        ValueError: it is none of these.
+        ValueError: The value has none of these forms.
     """
-    if isinstance(given, float):
-        return given
-    text = str(given).strip()  # a datetime.time too, which TOML takes 01:30:00 for
+    if isinstance(value, float):
+        return value
+    text = str(value).strip()  # TOML parses an unquoted 01:30:00 as a datetime.time
     if match := re.fullmatch(r"(\d{1,12}(?:\.\d+)?)([smhd]?)", text):
         return float(match[1]) * _LETTERS_S[match[2]]
     if re.fullmatch(r"(\d{1,9}-)?\d{1,9}:\d{2}:\d{2}", text):
@@ -72,24 +72,24 @@ def seconds(given: object) -> float:
 
 
 @overload
-def argument_seconds(argument: str, given: None) -> None: ...
+def argument_seconds(argument: str, value: None) -> None: ...
 @overload
-def argument_seconds(argument: str, given: str | float) -> float: ...
-def argument_seconds(argument: str, given: str | float | None) -> float | None:
+def argument_seconds(argument: str, value: str | float) -> float: ...
+def argument_seconds(argument: str, value: str | float | None) -> float | None:
     """Convert a function's argument, such as 600 or "10m", to seconds; None stays None. Local.
 
     Args:
         argument: The call for the message, with "..." for the value: "track(every=...)".
-        given: The value.
+        value: The argument's value.
 
     Raises:
-        UsageError: it is not a duration, or not more than 0.
+        UsageError: The value is not a positive duration.
     """
-    if given is None:
+    if value is None:
         return None
-    call = argument.replace("...", repr(given))
+    call = argument.replace("...", repr(value))
     try:
-        duration_s = seconds(given)
+        duration_s = seconds(value)
     except ValueError as error:
         raise UsageError(f"{call}: {error}") from None
     if not duration_s > 0:
@@ -98,10 +98,10 @@ def argument_seconds(argument: str, given: str | float | None) -> float | None:
 
 
 def node_seconds(text: object) -> float:
-    """Of "200 node-hours", in seconds of one node. Local, pure.
+    """Convert a budget such as "200 node-hours" to node-seconds. Local, pure.
 
     Raises:
-        ValueError: it is no such text.
+        ValueError: The text is not a positive number of node-hours.
     """
     match = re.fullmatch(_NODE_HOURS, str(text).strip(), re.IGNORECASE)
     if not match or not float(match[1]):
@@ -110,28 +110,28 @@ def node_seconds(text: object) -> float:
 
 
 def node_hours_text(duration_s: float) -> str:
-    """Node-seconds for people: "35.2 node-hours". Local, pure."""
+    """Format node-seconds as node-hours, such as "35.2 node-hours". Local, pure."""
     return _with("node-hours", duration_s / _TIMES_S["h"])
 
 
 def limit_seconds(text: str) -> int:
-    """Of a time as SLURM and PBS write it. Local, pure.
+    """Convert a time limit in SLURM or PBS notation to seconds. Local, pure.
 
     Raises:
-        ValueError: it is none.
+        ValueError: The text is in no such notation.
     """
-    for pattern, each_s in _LIMITS:
+    for pattern, field_seconds in _LIMITS:
         if match := re.fullmatch(pattern, text.strip()):
             parts = (int(part or 0) for part in match.groups())
-            return sum(part * each for part, each in zip(parts, each_s, strict=True))
-    raise ValueError(f'"{text}" is no time of SLURM or PBS')
+            return sum(part * unit_s for part, unit_s in zip(parts, field_seconds, strict=True))
+    raise ValueError(f'"{text}" is not a SLURM or PBS time limit')
 
 
 def option_seconds(option: str, text: str | float) -> float:
-    """`seconds` of a command-line option. Local, pure.
+    """Convert the value of a command-line option, such as "30m", to seconds. Local, pure.
 
     Raises:
-        UsageError: it is no duration.
+        UsageError: The value is not a duration. The message names `option`.
     """
     try:
         return seconds(text)
@@ -145,7 +145,7 @@ def _unit(n_bytes: float, step: int, names: tuple[str, ...]) -> tuple[str, int]:
 
 
 def _with(unit: str, value: float) -> str:
-    """Three digits, or all of a whole number."""
+    """Format a value and its unit with three significant digits, or as an integer from 100 on."""
     if isnan(value):
         return UNKNOWN
     return f"{value:,.0f} {unit}" if value >= 99.95 else f"{value:.3g} {unit}"

@@ -1,6 +1,6 @@
-"""A run on disk and on screen: folder, checkpoints, stop requests, record, progress.
+"""A run's files and output: run folder, lock, checkpoints, metrics, status and progress display.
 
-Only `checkpoint`, `snapshot` and `restore` import torch (`tensorboard` too, once it is used).
-Nothing imports MPI and nothing communicates: what the ranks must agree on goes as a few numbers
-into the loop's control all-reduce (a maximum over the ranks).
+Of the modules here, only those that handle tensors import torch, and none imports MPI. Background
+work does not communicate: the ranks agree on its progress through a few numbers that travel in the
+training loop's control all-reduce (a maximum over the ranks).
 """

@@ -25,7 +25,7 @@ def open_file(path: Path, *, pipe: bool = False) -> BinaryIO:
 
     Args:
         path: The file.
-        pipe: Whether a pipe is accepted too. One without a writer reads as empty.
+        pipe: Accept a pipe too. A pipe without a writer reads as empty.
 
     Raises:
         RefusedFile: The path names a device, a socket or a pipe that is not accepted.
@@ -53,7 +53,7 @@ def read_lines(file: BinaryIO) -> Iterator[bytes]:
 
 
 def require_short_line(file: BinaryIO, n_bytes: int) -> None:
-    """Raise `RefusedFile` if a line of this length is beyond the limit. Local."""
+    """Raise `RejectedFileError` if a line of `n_bytes` exceeds the length limit. Local."""
     if n_bytes > MAX_JSON_BYTES:
         raise RefusedFile(
             f"{file.name}: a line is longer than {memory_text(MAX_JSON_BYTES)}, the limit, so the "
@@ -70,11 +70,11 @@ def read_small(path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = Fals
     """
     content = bytearray()
     with open_file(path, pipe=pipe) as file:
-        state = os.fstat(file.fileno())
-        while max(state.st_size, len(content)) <= max_bytes:
+        info = os.fstat(file.fileno())
+        while max(info.st_size, len(content)) <= max_bytes:
             if chunk := file.read(_CHUNK_BYTES):
                 content += chunk
-            elif not content and stat.S_ISFIFO(state.st_mode):
+            elif not content and stat.S_ISFIFO(info.st_mode):
                 raise RefusedFile(f"{path}: is a pipe that nothing writes to; give a regular file")
             else:
                 return bytes(content)

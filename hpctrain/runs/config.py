@@ -1,4 +1,4 @@
-"""What the tables [checkpoint] and [record] may say."""
+"""The [checkpoint] and [record] configuration sections."""
 
 from __future__ import annotations
 
@@ -10,33 +10,39 @@ from hpctrain.config_base import DurationS, Table
 
 
 class CheckpointConfig(Table):
-    """The table [checkpoint]: when to save, how many to keep."""
+    """The [checkpoint] section: when to write checkpoints and how many to keep."""
 
     every_steps: int | None = Field(default=None, ge=1)
-    """Save after every so many steps."""
+    """Write a checkpoint every this many steps."""
     every_s: DurationS | None = Field(default=None, gt=0)
-    """Save when so much time has passed since the last save: seconds, or "30m"; every 10 minutes
-    where neither this nor `every_steps` is given."""
+    """Write a checkpoint when this much time has passed since the last one: seconds, or "30m". If
+    neither this nor `every_steps` is set, the interval is 10 minutes.
+    """
     at_end: bool = True
-    """Save when training is complete. A run that is stopped early saves in any case."""
+    """Write a checkpoint when training is complete. A run that stops early always writes one."""
     keep: int = Field(default=2, ge=1)
-    """How many checkpoints to keep; older ones are deleted after a new one is complete, or before
-    the run's last one where the disk is full."""
+    """Number of checkpoints to keep. Older ones are deleted after a new one is complete, or before
+    the run's final checkpoint if the disk is full.
+    """
     on_error: Literal["continue", "stop"] = "continue"
-    """A save that fails (full disk) leaves the previous checkpoint as it is; the run then goes on
-    ("continue") or ends with exit code 73 ("stop"). A run whose last save fails always ends so."""
+    """Action when a checkpoint cannot be written (full disk): keep training ("continue") or exit
+    with code 73 ("stop"). The previous checkpoint stays intact. If the final checkpoint fails, the
+    run always exits with 73.
+    """
 
 
 class RecordConfig(Table):
-    """The table [record]: what a run writes down and shows."""
+    """The [record] section: logging to metrics.jsonl and TensorBoard, and the progress display."""
 
     every_steps: int = Field(default=10, ge=1)
-    """A line in metrics.jsonl every so many steps, and for the first and last step. Replicas of
-    [[sync]] hear from each other every 16 steps, so they have no more lines than that."""
+    """Log a line to metrics.jsonl every this many steps, and for the first and last step. Replicas
+    of [[sync]] all-reduce their metrics every 16 steps, so they log no more often than that.
+    """
     progress: Literal["auto", "bar", "plain", "none"] = "auto"
-    """What is shown: a live bar, plain lines, nothing but the summary; auto takes the bar for a
-    person at a terminal, else plain lines (docs/operations.md has the rule)."""
+    """The progress display: a live bar, plain lines, or only the final summary. auto shows the bar
+    on an interactive terminal, else plain lines (docs/operations.md has the rule).
+    """
     plain_every_s: DurationS = Field(default=5.0, gt=0)
-    """Seconds between two plain lines."""
+    """Seconds between two plain progress lines."""
     tensorboard: bool = False
     """Also write TensorBoard event files into the run folder (needs the tensorboard extra)."""

@@ -1,15 +1,15 @@
-"""Where output goes and what it may contain: the terminal behind the launcher, width, alphabet.
+"""Detects the terminal behind the MPI launcher, and sets up console output (width, encoding).
 
-The rule for the live bar (`record.progress = "auto"`): rank 0 shows a bar when a person watches,
-and plain lines otherwise. A person watches when standard output and standard error both end at a
-terminal that can move its cursor (TERM set and not "dumb"), outside of batch jobs
-(PBS_ENVIRONMENT=PBS_BATCH) and of continuous integration (CI).
+With `record.progress = "auto"`, rank 0 shows a live bar in an interactive session and plain lines
+otherwise. A session is interactive if stdout and stderr both go to a terminal that can move its
+cursor (TERM is set and not "dumb"), outside batch jobs (PBS_ENVIRONMENT=PBS_BATCH) and continuous
+integration (CI).
 
-Under a launcher this process's own streams do not tell: Open MPI gives ranks a pseudo-terminal even
-when its output goes to a file, MPICH gives them a pipe even at a terminal. So the streams of the
-launcher itself count, found among this process's ancestors through /proc. Where that is not
-possible (srun, rank 0 on another host than the launcher) or the launcher was asked to label its
-output, plain lines are shown.
+Under a launcher, a rank's streams are misleading: Open MPI gives ranks a pseudo-terminal even if
+its output goes to a file, and MPICH gives them a pipe even at a terminal. So the launcher's streams
+are checked instead; it is found among this process's ancestors through /proc. If that is impossible
+(srun, or rank 0 on another host than the launcher), or if the launcher tags its output, plain lines
+are shown.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Terminal:
 
 
 class _Console(Console):
-    """Shows what was read from a file or said by another program as text, whatever is in it."""
+    """A rich console that escapes control characters, since text may come from untrusted files."""
 
     def render(
         self, renderable: RenderableType, options: ConsoleOptions | None = None
@@ -55,37 +55,37 @@ class _Console(Console):
 
 
 def choose_display(
-    mode: Literal["auto", "bar", "plain", "none"],
+    mode: Literal["auto"] | Display,
     terminal: Terminal | None,
     environment: Mapping[str, str],
 ) -> Display:
-    """What rank 0 shows, by the module's rule. Local."""
+    """Resolve `record.progress = "auto"` to a live bar if interactive, else to plain lines.
+
+    Local.
+    """
     if mode != "auto":
         return mode
-    able = environment.get("TERM", "dumb") not in ("", "dumb")
-    batch = environment.get("PBS_ENVIRONMENT") == "PBS_BATCH" or bool(environment.get("CI"))
-    return "bar" if terminal and able and not batch else "plain"
+    has_cursor = environment.get("TERM", "dumb") not in ("", "dumb")
+    is_batch = environment.get("PBS_ENVIRONMENT") == "PBS_BATCH" or bool(environment.get("CI"))
+    return "bar" if terminal and has_cursor and not is_batch else "plain"
 
 
 def find_terminal(launched: bool, proc: Path = Path("/proc")) -> Terminal | None:
-    """The terminal behind standard output and standard error, or None. Local.
+    """Return the terminal that stdout and stderr both go to, or None if there is none. Local.
 
     Args:
-        launched: whether an MPI launcher started this process.
-        proc: where the system shows its processes.
+        launched: True if an MPI launcher started this process; its streams are checked then.
+        proc: The mount point of procfs.
     """
-    if not launched:
-        streams = proc / "self"
-    else:
-        found = next((p for p in _ancestors(proc) if _name(p) in _LAUNCHERS), None)
-        if found is None or _labels_output(found):
-            return None
-        streams = found
+    launchers = (p for p in _ancestors(proc) if _name(p) in _LAUNCHERS)
+    process = next(launchers, None) if launched else proc / "self"
+    if process is None or (launched and _labels_output(process)):
+        return None
     try:
-        path, errors = (os.readlink(streams / "fd" / number) for number in ("1", "2"))
+        path, stderr_path = (os.readlink(process / "fd" / number) for number in ("1", "2"))
     except OSError:
         return None
-    if not path.startswith(("/dev/pts/", "/dev/tty")) or errors != path:
+    if not path.startswith(("/dev/pts/", "/dev/tty")) or stderr_path != path:
         return None
     return Terminal(path, *_size(path))
 
@@ -96,21 +96,21 @@ def make_console(
     environment: Mapping[str, str],
     stream: TextIO | None = None,
 ) -> Console:
-    """A console on standard output: its own width, colours and alphabet, nothing guessed. Local.
+    """Create a rich console on stdout with explicit width, colors and encoding. Local.
 
-    Width: COLUMNS, else the terminal's, else 120. Colours and cursor movements only with a bar, no
-    colours under NO_COLOR; ASCII alone where the locale is not UTF-8.
+    The width is COLUMNS, else the terminal's, else 120. Colors and cursor movements are used only
+    with a bar, and no colors under NO_COLOR. Output is ASCII if the locale is not UTF-8.
     """
     stream = stream or sys.stdout
     if not speaks_utf8(environment) and isinstance(stream, io.TextIOWrapper):
-        # rich draws with ASCII on a stream that says it is ASCII.
+        # rich draws with ASCII characters if the stream's encoding is ASCII.
         stream.reconfigure(encoding="ascii", errors="backslashreplace")
     columns = environment.get("COLUMNS", "")
-    given = int(columns) if columns.isdigit() and int(columns) > 0 else None
+    width = int(columns) if columns.isdigit() and int(columns) > 0 else None
     no_color = display != "bar" or bool(environment.get("NO_COLOR"))
     return _Console(
         file=stream,
-        width=given or (terminal.width if terminal else _WIDTH),
+        width=width or (terminal.width if terminal else _WIDTH),
         height=terminal.height if terminal else _HEIGHT,
         force_terminal=display == "bar",
         force_jupyter=False,
@@ -124,29 +124,30 @@ def make_console(
 
 
 def speaks_utf8(environment: Mapping[str, str]) -> bool:
-    """Whether the locale's alphabet is UTF-8. Local.
+    """Return True if the locale in the environment uses UTF-8. Local.
 
     Python itself sets LC_CTYPE=C.UTF-8 under a POSIX locale (PEP 538), which says nothing about
     the terminal; that value counts only if LANG agrees.
     """
-    overall = environment.get("LC_ALL", "")
+    lc_all = environment.get("LC_ALL", "")
     language = environment.get("LANG", "")
-    kind = environment.get("LC_CTYPE", "")
-    locale = overall or (language if kind == "C.UTF-8" else kind or language)
+    lc_ctype = environment.get("LC_CTYPE", "")
+    locale = lc_all or (language if lc_ctype == "C.UTF-8" else lc_ctype or language)
     return locale.lower().replace("-", "").partition(".")[2].startswith("utf8")
 
 
 def _ancestors(proc: Path) -> Iterator[Path]:
-    at = proc / "self"
+    """Yield the /proc folders of this process's ancestors, starting with its parent."""
+    process = proc / "self"
     for _ in range(_ANCESTORS):
         try:
-            parent = (at / "stat").read_text().rsplit(")", 1)[1].split()[1]
+            parent = (process / "stat").read_text().rsplit(")", 1)[1].split()[1]
         except (OSError, IndexError):
             return
         if parent in ("0", "1"):
             return
-        at = proc / parent
-        yield at
+        process = proc / parent
+        yield process
 
 
 def _name(process: Path) -> str:
@@ -157,13 +158,14 @@ def _name(process: Path) -> str:
 
 
 def _labels_output(launcher: Path) -> bool:
+    """Return True if the launcher has an option such as --tag-output, or if that is unknown."""
     try:
         arguments = (launcher / "cmdline").read_bytes().decode(errors="replace").split("\0")
     except OSError:
         return True
     # Arguments after the program's name belong to the program.
-    own = arguments[: next((i for i, a in enumerate(arguments) if "hpctrain" in a), None)]
-    return any(argument in _LABELLING for argument in own)
+    options = arguments[: next((i for i, a in enumerate(arguments) if "hpctrain" in a), None)]
+    return any(argument in _LABELLING for argument in options)
 
 
 def _size(path: str) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Which run folders there are, and names that tell them apart. No torch, no MPI."""
+"""Finds run folders on disk and gives them unique display names. Imports no torch or MPI."""
 
 from __future__ import annotations
 
@@ -14,87 +14,95 @@ from hpctrain.runs.text_escaping import one_line
 RECORD = "metrics.jsonl"
 _NEARBY = 8
 _DEEP = 3
-"""Levels below a folder that are searched: runs/cv/1 lies two below runs."""
+"""The number of folder levels that are searched. runs/cv/1 is two levels below runs."""
 
 
-def runs_below(place: Path, *signs: str, deep: int = _DEEP) -> list[Path]:
-    """Folders inside `place` that have one of these files, by name; none in them. Local."""
-    found: list[Path] = []
+def runs_below(root: Path, *markers: str, deep: int = _DEEP) -> list[Path]:
+    """Return the folders below `root` that contain one of the `markers` files, sorted. Local.
+
+    The search does not descend into a folder that matches.
+    """
+    runs: list[Path] = []
     try:
-        inside = sorted(entry.name for entry in os.scandir(place) if entry.is_dir())
-    except OSError:  # a colleague's
-        return found
-    for name in inside:
-        path = place / name
-        if any(os.path.exists(path / sign) for sign in signs):  # False in a colleague's
-            found.append(path)
+        names = sorted(entry.name for entry in os.scandir(root) if entry.is_dir())
+    except OSError:  # such as another user's folder
+        return runs
+    for name in names:
+        path = root / name
+        if any(os.path.exists(path / marker) for marker in markers):  # False if unreadable
+            runs.append(path)
         elif deep > 1 and path.suffix != ".job" and not name.startswith("."):
-            found += runs_below(path, *signs, deep=deep - 1)
-    return found
+            runs += runs_below(path, *markers, deep=deep - 1)
+    return runs
 
 
-def recorded_runs(given: Iterable[str | os.PathLike[str]]) -> tuple[list[Path], list[Path]]:
-    """Run folders with a record, each once, and folders without one that can be read. Local.
+def recorded_runs(patterns: Iterable[str | os.PathLike[str]]) -> tuple[list[Path], list[Path]]:
+    """Expand paths and glob patterns to the run folders that have a readable metrics file. Local.
 
     Args:
-        given: Run folders, folders of runs, and patterns such as "runs/*".
+        patterns: Run folders, folders of runs, and patterns such as "runs/*".
+
+    Returns:
+        Those run folders, each once, and the folders without a readable metrics.jsonl.
 
     Raises:
-        UsageError: there is no such place, or no record at all; names runs nearby.
+        UsageError: A path does not exist, or no run has metrics. The message suggests runs nearby.
     """
-    found: list[Path] = []
-    without: list[Path] = []
-    for text in given:
-        place = Path(text).expanduser()
-        places = [place]
-        if not place.exists():
-            places = [Path(one) for one in sorted(glob.glob(str(place), recursive=True))]
-            if not places:
-                raise UsageError(f"{text}: does not exist; {nearby(place)}")
-        for one in places:
-            runs = [one] if os.path.isfile(one / RECORD) else runs_below(one, RECORD)
-            here = [run for run in runs if _opens(run / RECORD)]
-            found += here
-            without += [run for run in runs if run not in here]
-            without += [] if runs or one.suffix == ".job" or not one.is_dir() else [one]
-    if not found:
-        missing = ", ".join(map(one_line, without)) or "nothing given"
-        raise UsageError(f"{missing}: no run with a record; {nearby(Path(missing))}")
-    return list({path.resolve(): path for path in found}.values()), without
+    resolved: list[Path] = []
+    skipped: list[Path] = []
+    for text in patterns:
+        pattern = Path(text).expanduser()
+        folders = [pattern]
+        if not pattern.exists():
+            folders = [Path(folder) for folder in sorted(glob.glob(str(pattern), recursive=True))]
+            if not folders:
+                raise UsageError(f"{text}: does not exist; {nearby(pattern)}")
+        for folder in folders:
+            runs = [folder] if os.path.isfile(folder / RECORD) else runs_below(folder, RECORD)
+            readable = [run for run in runs if _opens(run / RECORD)]
+            resolved += readable
+            skipped += [run for run in runs if run not in readable]
+            skipped += [] if runs or folder.suffix == ".job" or not folder.is_dir() else [folder]
+    if not resolved:
+        missing = ", ".join(map(one_line, skipped)) or "nothing given"
+        raise UsageError(f"{missing}: no run with a metrics.jsonl; {nearby(Path(missing))}")
+    return list({path.resolve(): path for path in resolved}.values()), skipped
 
 
 def _opens(file: Path) -> bool:
     try:
         file.open("rb").close()
-    except OSError:  # a colleague's
+    except OSError:  # such as another user's file
         return False
     return True
 
 
 def nearby(path: Path) -> str:
-    """For people: the newest run folders inside `path`, beside it, or in ./runs. Local."""
-    places = dict.fromkeys([path, path.parent, Path("runs")])
-    found = [p for place in places if place.is_dir() for p in place.glob("*/status.json")]
-    newest = sorted(found, key=lambda file: file.stat().st_mtime, reverse=True)
+    """Return a hint for error messages: the newest runs in `path`, its parent or ./runs. Local."""
+    folders = dict.fromkeys([path, path.parent, Path("runs")])
+    status_files = [
+        p for folder in folders if folder.is_dir() for p in folder.glob("*/status.json")
+    ]
+    newest = sorted(status_files, key=lambda file: file.stat().st_mtime, reverse=True)
     runs = list(dict.fromkeys(one_line(file.parent) for file in newest))[:_NEARBY]
     return f"runs nearby: {', '.join(runs)}" if runs else "no runs are nearby"
 
 
 def names_of(runs: Sequence[Path]) -> list[str]:
-    """The folder's name of each; where names repeat, with as much of its path as it needs. Local.
+    """Return each run's folder name, with as many parent folders as make it unique. Local.
 
     Args:
-        runs: Folders, each once.
+        runs: Distinct run folders.
     """
     parts = [run.resolve().parts for run in runs]
-    deep = [1] * len(parts)
+    depths = [1] * len(parts)
     while True:
-        names = ["/".join(path[-n:]) for path, n in zip(parts, deep, strict=True)]
-        often = Counter(names)
+        names = ["/".join(path[-n:]) for path, n in zip(parts, depths, strict=True)]
+        counts = Counter(names)
         longer = [
-            n + 1 if often[name] > 1 and n < len(path) else n
-            for name, path, n in zip(names, parts, deep, strict=True)
+            n + 1 if counts[name] > 1 and n < len(path) else n
+            for name, path, n in zip(names, parts, depths, strict=True)
         ]
-        if longer == deep:
+        if longer == depths:
             return names
-        deep = longer
+        depths = longer

@@ -1,4 +1,4 @@
-"""What env.json says: versions, hosts, topology, git state, processor, container, command line."""
+"""Collects env.json: versions, hosts, topology, git state, CPU, container and command line."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import os
 import platform
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -22,27 +22,22 @@ _PACKAGES = ("torch", "numpy", "mpi4py", "horovod", "safetensors", "pydantic")
 _CONTAINER = ("APPTAINER_CONTAINER", "APPTAINER_NAME", "SINGULARITY_CONTAINER")
 _SETTINGS = ("OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES", "HPCTRAIN_DATA")
 _GIT_WITHIN_S = 10.0
+_ARGV = tuple(sys.argv)
+"""The command line, copied at import because the script may change `sys.argv` later."""
 
 
-def collect(
-    topology: Topology,
-    facts: Mapping[str, Any],
-    arguments: Sequence[str] = tuple(sys.argv),
-    folder: Path | None = None,
-) -> dict[str, Any]:
-    """Content of env.json. Local, rank 0; what cannot be found out is null.
+def collect(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the content of env.json, with null for whatever cannot be determined. Local, rank 0.
 
-    Of the environment only a few harmless variables are kept: it may hold passwords. So may the
-    command line, for which the file is readable by its owner alone.
+    Only a few harmless environment variables are included, since others may hold passwords. So may
+    the command line, which is why only the file's owner can read it.
 
     Args:
-        topology: of the world communicator.
-        facts: what only others know (MPI library, exchange algorithm, device), kept as given.
-        arguments: the command line.
-        folder: where to look for a git repository; the working directory.
+        topology: The topology of the world communicator.
+        facts: Further entries, included unchanged (MPI library, exchange algorithm, device).
     """
     return {
-        "command": list(arguments),
+        "command": list(_ARGV),
         "working_directory": os.getcwd(),
         "versions": versions(),
         "ranks": topology.size,
@@ -51,7 +46,7 @@ def collect(
         "node_of": list(topology.node_of),
         "topology": topology.describe(),
         "job_id": job_id(),
-        "git": git_state(folder or Path.cwd()),
+        "git": git_state(Path.cwd()),
         "system": platform.platform(),
         "processor": processor(),
         "cores_of_rank_0": len(os.sched_getaffinity(0)),
@@ -63,7 +58,7 @@ def collect(
 
 
 def data_files(path: Path) -> Any:
-    """What an env.json says of the data files of its start; None: nothing. Local."""
+    """Return the description of the data files in an env.json, or None if there is none. Local."""
     try:
         return json.loads(read_small(path))["data"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
@@ -71,7 +66,10 @@ def data_files(path: Path) -> Any:
 
 
 def versions() -> dict[str, str | None]:
-    """hpctrain, Python and the packages that a run depends on; None: not installed. Local."""
+    """Return the versions of hpctrain, Python and the dependencies; None if not installed.
+
+    Local.
+    """
     return {
         "hpctrain": hpctrain.__version__,
         "python": platform.python_version(),
@@ -80,12 +78,15 @@ def versions() -> dict[str, str | None]:
 
 
 def container(environment: Mapping[str, str]) -> dict[str, str] | None:
-    """The variables by which Apptainer and Singularity name the image, None outside. Local."""
+    """Return the Apptainer or Singularity variables that name the image, or None if unset.
+
+    Local.
+    """
     return {name: environment[name] for name in _CONTAINER if name in environment} or None
 
 
 def git_state(folder: Path) -> dict[str, Any] | None:
-    """`{"commit": ..., "dirty": ...}` of the repository around `folder`, if there is one. Local."""
+    """Return the commit and dirty flag of the git repository around `folder`, or None. Local."""
     commit = _git(folder, "rev-parse", "HEAD")
     changes = _git(folder, "status", "--porcelain", "--untracked-files=no")
     if commit is None:
@@ -94,7 +95,7 @@ def git_state(folder: Path) -> dict[str, Any] | None:
 
 
 def processor() -> str | None:
-    """Name of the processor, None where the system does not tell. Local."""
+    """Return the CPU's model name, or None if the system does not report it. Local."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:
@@ -114,9 +115,9 @@ def _version(package: str) -> str | None:
 def _git(folder: Path, *arguments: str) -> str | None:
     command = ["git", "-C", str(folder), *arguments]
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, capture_output=True, text=True, timeout=_GIT_WITHIN_S, check=True
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    return done.stdout.strip()
+    return result.stdout.strip()

@@ -1,8 +1,8 @@
-"""The formats of the files in a run folder. No torch, no MPI.
+"""Format versions of the files in a run folder, and their checks. Imports no torch or MPI.
 
-A file says its format, from 1; what was written before formats says none and is read for ever. A
-change that an older hpctrain would misread takes the next number. status.json (status.py) and
-checkpoints (manifest.py) have numbers of their own.
+Each file states its format version, starting at 1. Files from before versions existed state none
+and stay readable. A change that an older hpctrain would misread increments the version. status.json
+(status.py) and checkpoints (checkpoint/manifest.py) are versioned separately.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ FORMATS = {
     "calibration.json": 1,
     "published.json": 1,
 }
-"""What this hpctrain writes, and the newest it reads."""
+"""The format version of each file that this hpctrain writes, which is also the newest it reads."""
 
 _SIGNATURE = re.compile(r"# hpctrain \S+, format (\d+)\r?\n")
 
 
 def signed(config_text: str) -> str:
-    """The config.toml of a run folder: the configuration below a comment that says who wrote it."""
+    """Prefix the text of config.toml with a comment that gives the hpctrain and format versions."""
     return f"# hpctrain {__version__}, format {FORMATS['config.toml']}\n{config_text}"
 
 
 def signed_format(config_text: str) -> int | None:
-    """The format by that comment; None where there is none, as in what people write. Local."""
-    found = _SIGNATURE.match(config_text)
-    return int(found[1]) if found else None
+    """Return the format version in a config.toml's header, or None if it has no header. Local."""
+    match = _SIGNATURE.match(config_text)
+    return int(match[1]) if match else None
 
 
 def format_of(path: Path, name: str) -> object:
-    """What a file says of its format; None: nothing, or it cannot be read. Local.
+    """Return the format version that a file states, or None if absent or unreadable. Local.
 
-    Of lines the last one counts, since every attempt appends its own.
+    In a JSON lines file the last line counts, since every attempt appends its own lines.
 
     Args:
         path: The file.
-        name: What it is called in a run folder.
+        name: The file's standard name in a run folder.
     """
     try:
         if name.endswith(".toml"):
@@ -61,23 +61,25 @@ def format_of(path: Path, name: str) -> object:
 
 
 def require_known(path: Path, name: str) -> None:
-    """Refuse a file that a newer hpctrain wrote. Local.
+    """Raise an error if a newer hpctrain wrote this file of a run folder. Local.
 
     Args:
-        path: The file; it may be missing.
-        name: What it is called in a run folder.
+        path: The file, which may be missing.
+        name: The file's standard name in a run folder.
 
     Raises:
-        NewerFormat: names it.
+        NewerFormatError: The file's format is too new.
     """
     require_format(format_of(path, name), FORMATS[name], path)
 
 
 def require_known_run(folder: Path) -> None:
-    """Refuse a run folder that a newer hpctrain has written to, before it is changed. Local.
+    """Raise an error if a newer hpctrain has written to the run folder. Local.
+
+    Call it before changing anything in the folder.
 
     Raises:
-        NewerFormat: names the file.
+        NewerFormatError: The message names the file.
     """
     for name in FORMATS:
         require_known(folder / name, name)

@@ -1,6 +1,6 @@
-"""The files that Hugging Face's `from_pretrained` needs beside model.safetensors.
+"""Saves and exports the config and tokenizer files that Hugging Face's `from_pretrained` needs.
 
-A run keeps them from its start, so that a checkpoint can be exported without the model's code, the
+A run saves them when it starts, so that a checkpoint can be exported without the model's code, the
 hub or its cache.
 """
 
@@ -17,7 +17,7 @@ from hpctrain.errors import UsageError, say
 from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
 
 FOLDER = "pretrained"
-"""In the run folder."""
+"""The subfolder of the run folder that holds the Hugging Face files."""
 _CONFIG = "config.json"
 
 
@@ -27,10 +27,10 @@ def has_pretrained_files(run_folder: Path) -> bool:
 
 
 def keep_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, step: int) -> None:
-    """Save the configuration and the tokenizer of a Hugging Face model; of others nothing. Local.
+    """Save a Hugging Face model's config and tokenizer; do nothing for other models. Local.
 
     Args:
-        run_folder: Where they are kept.
+        run_folder: The run folder to save them in.
         module: The model.
         tokenizer: The value of `data.tokenizer`.
         step: The step at which the run starts. A resumed run keeps the files that it has.
@@ -63,10 +63,10 @@ def keep_pretrained_files(run_folder: Path, module: Any, tokenizer: str | None, 
 
 
 def copy_pretrained_files(run_folder: Path, out: Path) -> None:
-    """Copy the kept files, if the run has any, into the folder of an exported model. Local.
+    """Copy the run's Hugging Face config and tokenizer files, if any, to an export folder. Local.
 
     Raises:
-        UsageError: the folder has a config.json of something else than a model.
+        UsageError: The folder has a config.json that is not a model's.
         OSError: a file cannot be written.
     """
     if not has_pretrained_files(run_folder):

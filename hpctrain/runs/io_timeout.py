@@ -1,4 +1,4 @@
-"""Waits for a file system that have an end, and that say after 10 s what they wait for."""
+"""Timeouts for file I/O, and warnings that name an operation which takes longer than 10 s."""
 
 from __future__ import annotations
 
@@ -13,60 +13,61 @@ log = logging.getLogger(__name__)
 
 SAYS_AFTER_S = 10.0
 LONGEST_S = 3600.0
-"""What a file system has not taken after so long is given up."""
+"""Seconds after which an unfinished file operation is treated as failed."""
 
 _under_way = [""]
-"""What `told` was told, the last one last."""
+"""The descriptions of the open `warn_if_slow` blocks, the most recent last."""
 
 
-def until(done: Callable[[float], bool], what: str) -> None:
-    """Return when work on files is done. Local.
+def until(wait: Callable[[float], bool], activity: str) -> None:
+    """Block until a file operation finishes. Log a warning after 10 s, and fail after 1 h. Local.
 
     Args:
-        done: Waits for it, at most so many seconds; whether it is done.
-        what: The work, such as "writing the checkpoint of step 500".
+        wait: Waits for at most the given seconds, and returns True if the operation has finished.
+        activity: A description such as "writing the checkpoint of step 500".
 
     Raises:
-        WriteError: it is not done after an hour.
+        WriteError: The operation has not finished after an hour.
     """
-    if done(SAYS_AFTER_S):
+    if wait(SAYS_AFTER_S):
         return
-    log.warning("still %s", what)
-    if not done(LONGEST_S - SAYS_AFTER_S):
+    log.warning("still %s", activity)
+    if not wait(LONGEST_S - SAYS_AFTER_S):
         raise WriteError(
-            f"{what}: not done after {LONGEST_S / 60:.0f} minutes, the file system does not answer."
-            " Once it does, run the same command again with --resume auto"
+            f"{activity}: not done after {LONGEST_S / 60:.0f} minutes, the file system does not "
+            "answer. Once it does, run the same command again with --resume auto"
         )
 
 
 @contextmanager
-def told(what: str) -> Iterator[None]:
-    """Say after 10 s what a block or a function does, such as "reading the data". Local.
+def told(activity: str) -> Iterator[None]:
+    """Log "still ACTIVITY" if the enclosed block or decorated function takes over 10 s. Local.
 
-    On rank 0 to people, on the others to their logs: where one node hangs, its log says in what.
-    The watchdog ends what hangs before the first step, and names it so.
+    `activity` is a phrase such as "reading the data". Rank 0 also prints the warning; the other
+    ranks only log it, so the log of a hanging node shows where it hangs. If the watchdog aborts a
+    hang before the first step, it uses the same phrase.
     """
-    timer = threading.Timer(SAYS_AFTER_S, log.warning, ("still %s", what))
+    timer = threading.Timer(SAYS_AFTER_S, log.warning, ("still %s", activity))
     timer.daemon = True
     timer.start()
-    _under_way.append(what)
+    _under_way.append(activity)
     try:
         yield
     finally:
-        _under_way.remove(what)
+        _under_way.remove(activity)
         timer.cancel()
 
 
 def doing() -> str:
-    """What `told` says of this process at present, "" where nothing. Local."""
+    """Return the description of the most recent open `warn_if_slow` block, or "" if none. Local."""
     return _under_way[-1]
 
 
 def ended(thread: threading.Thread) -> Callable[[float], bool]:
-    """For `until`: whether a thread has ended. Local."""
+    """Return a function that joins `thread` with a timeout and reports whether it ended. Local."""
 
-    def done(within_s: float) -> bool:
-        thread.join(within_s)
+    def wait(timeout_s: float) -> bool:
+        thread.join(timeout_s)
         return not thread.is_alive()
 
-    return done
+    return wait

@@ -1,4 +1,4 @@
-"""What the config.toml of a run folder means where an earlier release wrote it."""
+"""Backward compatibility for a run's config.toml that an earlier release wrote."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hpctrain.runs.bounded_read import read_small
 
 
 def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
-    """Take out what release 0.1.0 wrote as a default and what is none today. Local.
+    """Remove the settings that release 0.1.0 wrote as defaults but that are none today. Local.
 
     That release wrote every default into a run's config.toml, `dense_backend = "horovod"` among
     them. Its files hold no comment, and the env.json beside them names it.
@@ -18,7 +18,7 @@ def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
     Args:
         path: The configuration file.
         text: Its content.
-        tree: The same, parsed; changed in place.
+        tree: The parsed content, which is changed in place.
     """
     exchange = tree.get("exchange")
     if not isinstance(exchange, dict) or exchange.get("dense_backend") != "horovod":
@@ -28,9 +28,9 @@ def drop_old_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
 
 
 def _is_of(path: Path, release: str) -> bool:
-    """Whether the run folder around a file was written by a release of hpctrain."""
+    """Return True if the env.json next to `path` names the given hpctrain release."""
     try:
-        written = json.loads(read_small(path.with_name("env.json")))
-        return bool(written["versions"]["hpctrain"] == release)
+        environment = json.loads(read_small(path.with_name("env.json")))
+        return bool(environment["versions"]["hpctrain"] == release)
     except (OSError, ValueError, KeyError, TypeError):
         return False

@@ -1,14 +1,13 @@
-"""Log files: one per rank, appended to by every attempt; warnings of rank 0 also go to stderr."""
+"""Per-rank log files that every attempt appends to. Rank 0's warnings also go to stderr."""
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import socket
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hpctrain.errors import printable
@@ -20,19 +19,19 @@ _FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
 
 
 class _ForPeople(logging.Formatter):
-    """What a message quotes may be another person's."""
+    """A log formatter that escapes control characters, since messages may quote untrusted text."""
 
     def format(self, record: logging.LogRecord) -> str:
         return printable(super().format(record))
 
 
 class _File(logging.FileHandler):
-    """Says once that the log cannot be written, instead of a traceback per line."""
+    """A file handler that reports a write error once, instead of a traceback for every line."""
 
     silent = False
 
     def close(self) -> None:
-        with contextlib.suppress(OSError):  # a full disk: told by handleError already
+        with suppress(OSError):  # handleError has already reported a full disk
             super().close()
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - logging's name
@@ -44,10 +43,12 @@ class _File(logging.FileHandler):
 
 @contextmanager
 def logging_to(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[logging.Logger]:
-    """Send this process's log to its rank's file, also what ends it. Local; one process per rank.
+    """Send hpctrain's log, and any exception that ends the block, to this rank's log file. Local.
+
+    Each rank must be a process of its own.
 
     Raises:
-        WriteError: the file cannot be opened.
+        WriteError: The file cannot be opened.
     """
     logger = logging.getLogger(_ROOT)
     try:
@@ -67,11 +68,11 @@ def logging_to(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[lo
     for handler in handlers:
         logger.addHandler(handler)
     try:
-        place = f"{socket.gethostname()}, process {os.getpid()}"
-        logger.info("attempt %d: rank %d of %d on %s", attempt, rank, size, place)
+        process = f"{socket.gethostname()}, process {os.getpid()}"
+        logger.info("attempt %d: rank %d of %d on %s", attempt, rank, size, process)
         yield logger
     except Exception:
-        for handler in handlers[1:]:  # people are told where it ends the process
+        for handler in handlers[1:]:  # the caller that exits prints the error
             logger.removeHandler(handler)
         logger.exception("ended by an error")
         raise
@@ -84,7 +85,7 @@ def logging_to(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[lo
 
 
 def _without_traceback(record: logging.LogRecord) -> bool:
-    # The traceback is in the log file; a person at the terminal wants the sentence.
+    # The traceback goes to the log file; the terminal gets only the message.
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
         record.msg = f"{record.getMessage()}: {reason(error)}"

@@ -1,4 +1,4 @@
-"""The trained model out of a checkpoint, in the names of the user's own module."""
+"""Exports the trained model from a checkpoint, under the parameter names of the user's module."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 MODEL = "model.safetensors"
-"""In the folder of a run that is complete."""
+"""The name of the final model's file in the folder of a completed run."""
 BEST = "best.safetensors"
-"""Beside it, where `evaluate.keep_best` asks for it."""
+"""The name of the best model's file in the run folder, if `evaluate.keep_best` is set."""
 
 
 def export_model(checkpoint: Path, out: Path) -> None:
-    """Write what `module.load_state_dict(load_file(out))` takes. Local.
+    """Write a checkpoint's model as a safetensors file for `module.load_state_dict`. Local.
 
-    Of replicas, and of statistics that each rank has of its own, it is the mean: what the run's
-    last evaluation measured.
+    Replicas and per-rank statistics are averaged, which gives the model that the run's last
+    evaluation measured.
 
     Args:
-        checkpoint: A verified one.
-        out: The file; it is there as a whole or not at all.
+        checkpoint: A verified checkpoint folder.
+        out: The file, which is written atomically.
 
     Raises:
-        DataError: the checkpoint holds no model, or the shards of FSDP1.
-        OSError: the file cannot be written.
+        DataError: The checkpoint holds no model, or holds FSDP1 shards.
+        OSError: The file cannot be written.
     """
     import torch
 
@@ -54,17 +54,17 @@ def export_model(checkpoint: Path, out: Path) -> None:
     }
     extra = stored_extra(state)
     tensors |= {name: value for name, value in extra.items() if isinstance(value, torch.Tensor)}
-    if others := sorted(extra.keys() - tensors.keys()):
-        say(f"warning: {', '.join(others[:3])} is left out: safetensors holds only tensors")
-    for name, first in state.counters.items():
+    if non_tensors := sorted(extra.keys() - tensors.keys()):
+        say(f"warning: {', '.join(non_tensors[:3])} is left out: safetensors holds only tensors")
+    for name, source in state.counters.items():
         kind, _, tied = name.partition(".")
-        if kind == "tied":  # the format knows no two names of one memory
-            tensors[tied] = tensors[str(first)].clone()
+        if kind == "tied":  # safetensors cannot store tensors that share memory
+            tensors[tied] = tensors[str(source)].clone()
     write_model(tensors, out)
 
 
 def write_model(tensors: Mapping[str, Tensor], out: Path) -> None:
-    """Write tensors, none of which shares its memory with another. Local; as a whole or not at all.
+    """Write a model's tensors to a safetensors file atomically. They must not share memory. Local.
 
     Raises:
         OSError: the file cannot be written.
@@ -73,13 +73,13 @@ def write_model(tensors: Mapping[str, Tensor], out: Path) -> None:
 
     from hpctrain.runs.checkpoint.snapshot import write_tensors
 
-    aside = out.with_name(f"{out.name}.tmp-{os.getpid()}")
+    temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
-        whole = {name: tensor.contiguous() for name, tensor in tensors.items()}
-        write_tensors(aside, whole, {"format": "pt"})
-        os.replace(aside, out)
+        contiguous = {name: tensor.contiguous() for name, tensor in tensors.items()}
+        write_tensors(temporary, contiguous, {"format": "pt"})
+        os.replace(temporary, out)
     except SafetensorError as error:  # a full disk, among others
         raise OSError(error_number(error), str(error)) from error
     finally:
-        aside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
     sync_folder(out.parent)

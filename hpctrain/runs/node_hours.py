@@ -1,10 +1,11 @@
-"""What the jobs of a run have taken of an allocation, as centres count it: nodes times wall time.
+"""Accounting of the node-hours (nodes times wall time) that a run's jobs have used.
 
-    claims/00000001/node_hours.json    of one start: its job, its nodes, from when to when
+    claims/00000001/node_hours.json    one attempt's job id, node count, start and end time
 
-Every start counts from the beginning of its job, where a script of `hpctrain submit` says when that
-was, to its last sign of life: also the minutes of loading, and the steps that a killed job had not
-saved. Starts of one job are counted once, with the time between them. No torch, no MPI.
+An attempt counts from the start of its job, if a `hpctrain submit` script provides that time, to
+its last heartbeat. This includes loading time and steps that a killed job had not checkpointed.
+Several attempts in one job are counted once, including the time between them. Imports no torch or
+MPI.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from hpctrain.runs.status import job_id
 log = logging.getLogger(__name__)
 
 ALLOCATION = "HPCTRAIN_ALLOCATION"
-"""Variable of job scripts: the job's id, its nodes, and when it began, in seconds since 1970."""
+"""The environment variable in which job scripts pass the job id, node count and Unix start time."""
 _FILE = "node_hours.json"
 _FORMAT = 1
 _EVERY_S = 5.0
@@ -37,62 +38,67 @@ _LAST_WORD_S = 5.0
 
 @dataclass(frozen=True)
 class Start:
-    """One start of a run, and what its job takes."""
+    """The nodes and wall time used by one attempt of a run.
+
+    The fields are node_hours.json's keys.
+    """
 
     job: str
-    """"" outside of one."""
+    """The scheduler's job id, or "" outside a job."""
     nodes: int
-    """Spare ones included."""
+    """The number of allocated nodes, including spare nodes."""
     began_s: float
-    """In seconds since the epoch, as below."""
+    """The start of the job, in Unix time."""
     seen_s: float
-    """The last sign of life."""
+    """The last heartbeat, in Unix time."""
     format: int = _FORMAT
 
 
-def node_seconds_of(starts: Iterable[Start]) -> float:
-    """What they took together, the times of one job counted once. Local, pure."""
+def node_seconds_of(attempts: Iterable[Start]) -> float:
+    """Return the node-seconds of all attempts, counting overlaps within a job once. Local, pure."""
     total_s, ended_s = 0.0, dict[str, float]()
-    for one in sorted(starts, key=lambda start: start.began_s):
-        counted_s = ended_s.get(one.job, one.began_s) if one.job else one.began_s
-        total_s += one.nodes * max(one.seen_s - max(one.began_s, counted_s), 0.0)
-        ended_s[one.job] = max(one.seen_s, counted_s)
+    for usage in sorted(attempts, key=lambda usage: usage.began_s):
+        counted_s = ended_s.get(usage.job, usage.began_s) if usage.job else usage.began_s
+        total_s += usage.nodes * max(usage.seen_s - max(usage.began_s, counted_s), 0.0)
+        ended_s[usage.job] = max(usage.seen_s, counted_s)
     return total_s
 
 
 def used(run: Path) -> float:
-    """Node-seconds that the jobs of the run in this folder have taken; 0 where none began. Local.
+    """Return the node-seconds that the jobs of a run have used, or 0 if none has started. Local.
 
-    Starts of releases that did not count are left out.
+    Attempts made with releases that did no accounting are not included.
 
     Raises:
-        NewerFormat: a newer hpctrain wrote one.
+        NewerFormatError: A newer hpctrain wrote one of the files.
     """
     return node_seconds_of(_starts(run).values())
 
 
 def this_job(began_s: float, nodes: int, environment: Mapping[str, str] = os.environ) -> Start:
-    """The job around this process, as it is now. Local.
+    """Return the job id, node count and elapsed time of the job that this process runs in. Local.
 
     Args:
-        began_s: When the process started.
-        nodes: How many the ranks are on.
-        environment: Where a job script says more, and a scheduler.
+        began_s: The start of this process, in Unix time.
+        nodes: The number of nodes that the ranks run on.
+        environment: The variables set by the job script and the scheduler, which take precedence.
     """
     job = job_id(environment) or ""
-    told = environment.get(ALLOCATION, "").split()
-    if job and told[:1] == [job] and all(word.isdigit() for word in told[1:]) and len(told) == 3:
-        return Start(job, int(told[1]), float(told[2]), time.time())
-    given = environment.get("SLURM_JOB_NUM_NODES", "") if job else ""
-    return Start(job, max(nodes, int(given) if given.isdigit() else 1), began_s, time.time())
+    parts = environment.get(ALLOCATION, "").split()
+    if job and parts[:1] == [job] and all(part.isdigit() for part in parts[1:]) and len(parts) == 3:
+        return Start(job, int(parts[1]), float(parts[2]), time.time())
+    slurm_nodes = environment.get("SLURM_JOB_NUM_NODES", "") if job else ""
+    return Start(
+        job, max(nodes, int(slurm_nodes) if slurm_nodes.isdigit() else 1), began_s, time.time()
+    )
 
 
 class Meter:
-    """Writes down what this job takes, beside the training; rank 0 only. Use it in a `with` block.
+    """Records this job's node-hours from a background thread. A context manager for rank 0 only.
 
     Args:
-        run: The run folder, which this job has claimed.
-        job: As `this_job` finds it.
+        run: The run folder, whose lease this job holds.
+        job: The result of `current_job_usage`.
     """
 
     def __init__(self, run: Path, job: Start) -> None:
@@ -113,7 +119,7 @@ class Meter:
         self._thread.join(_LAST_WORD_S)
 
     def used(self) -> float:
-        """Node-seconds of all jobs of the run until now. Local."""
+        """Return the node-seconds that all jobs of the run have used until now. Local."""
         return node_seconds_of((_starts(self._run) | {self._file: self._now()}).values())
 
     def _keep(self) -> None:
@@ -134,11 +140,11 @@ class Meter:
 
 
 def _starts(run: Path) -> dict[Path, Start]:
-    """What the files say, without those that are damaged."""
-    found = {}
+    """Read the node_hours.json of every attempt, by path. Damaged files are skipped."""
+    attempts = {}
     for file in (run / CLAIMS).glob(f"[0-9]*/{_FILE}"):
         with suppress(OSError, ValueError, KeyError, TypeError):
             content = json.loads(read_small(file))
             require_format(content["format"], _FORMAT, file)
-            found[file] = Start(**{one.name: content[one.name] for one in fields(Start)})
-    return found
+            attempts[file] = Start(**{f.name: content[f.name] for f in fields(Start)})
+    return attempts

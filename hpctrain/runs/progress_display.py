@@ -1,4 +1,4 @@
-"""What rank 0 shows of a run: header, bar or plain lines, closing summary."""
+"""Rank 0's console output during a run: header, progress bar or plain lines, and final summary."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from hpctrain.units import clock_text, size_text
 
 @dataclass(frozen=True)
 class Summary:
-    """What is shown at the end of a run."""
+    """The results, timings and traffic totals that are printed at the end of a run."""
 
     results: dict[str, float]
-    """Of the last evaluation: loss, accuracy or rmse, numbers of one's own."""
+    """The last evaluation's metrics: loss, accuracy or rmse, and user-defined ones."""
     steps: int
-    """Of the whole run, over all attempts, as all below."""
+    """The steps of the whole run. Like the fields below, it covers all attempts."""
     samples: int
     duration_s: float
-    """Of the steps alone, without evaluations."""
+    """The time spent in training steps, without evaluations."""
     compute_s: float
     exchange_s: float
     sync_s: float
@@ -41,23 +41,23 @@ class Summary:
     bytes_source: str | None
     folder: str
     following: Sequence[str] = ()
-    """What to try next: one command or sentence each."""
+    """Suggestions for what to try next, one command or sentence each."""
     after_step: int = 0
-    """Samples, seconds and bytes begin after this step, if the lines before it are missing."""
+    """The step after which samples, seconds and bytes are counted, if earlier lines are missing."""
 
 
 class Progress:
-    """Shows a run to a person or in a log; on ranks other than 0 (no console) it shows nothing.
+    """Prints training progress as a live bar or as plain lines. Does nothing on ranks other than 0.
 
-    Use it in a `with` block around the loop.
+    Use it as a context manager around the training loop.
 
     Args:
-        console: from `make_console`; None on ranks other than 0.
-        display: from `choose_display`.
-        fraction: of the run that is done when this attempt starts.
-        total_steps: None when the run's length is not given in steps.
-        plain_every_s: at least so many seconds between two plain lines.
-        ranks: how many share a batch.
+        console: The result of `make_console`; None on ranks other than 0.
+        display: The result of `choose_display`.
+        fraction: The fraction of the run that is complete when this attempt starts.
+        total_steps: None if the run's length is not given in steps.
+        plain_every_s: The minimum number of seconds between two plain lines.
+        ranks: The number of ranks that share a batch.
     """
 
     def __init__(
@@ -97,20 +97,23 @@ class Progress:
             self._bar.stop()
 
     def say(self, lines: Sequence[str]) -> None:
-        """Print lines as they are, the header for one. Local."""
+        """Print lines of text, such as the startup header, unless the display is off. Local."""
         if self._console and self._display != "none":
             for line in lines:
                 self._console.print(line, soft_wrap=True)
 
     def show(self, line: Line) -> None:
-        """Show a record line: a step's at the next `tick`, others at once. Local."""
+        """Display a line of metrics.jsonl: a step's at the next `update`, others at once. Local."""
         if line["kind"] == "step":
             self._line = line
         else:
             self.say([one_line(describe(line))])
 
     def tick(self, step: int, fraction: float) -> None:
-        """A step is done, and `fraction` of the run. Call once per step. Local."""
+        """Advance the progress bar, or print a progress line if one is due. Local.
+
+        Call it after every step, with the completed `fraction` of the run.
+        """
         if self._display == "none":
             return
         now = self._clock()
@@ -121,10 +124,10 @@ class Progress:
         elif self._line and now - self._shown_s >= self._every_s:
             self._shown_s = now
             self.say([step_text(step, self._total_steps, self._line, eta_s, self._ranks)])
-            self._line = {"kind": "step"}  # said again, its numbers would pass for a later step's
+            self._line = {"kind": "step"}  # do not repeat these metrics under a later step
 
     def summary(self, summary: Summary) -> None:
-        """The closing summary; shown with `progress = "none"` too. Local."""
+        """Print the final summary table of the run, even with `progress = "none"`. Local."""
         if self._console is None:
             return
         grid = Grid(show_header=False, pad_edge=True)
@@ -145,29 +148,30 @@ class Progress:
 def step_text(
     step: int, total_steps: int | None, line: Line, eta_s: float | None, ranks: int = 1
 ) -> str:
-    """One plain line about a step; numbers of the last step line of the record. Local."""
-    told = [f"step {step}" + (f"/{total_steps}" if total_steps else "")]
+    """Format a progress line: the step, the metrics of the last logged step, and the ETA. Local."""
+    parts = [f"step {step}" + (f"/{total_steps}" if total_steps else "")]
     for field, pattern in _STEP_FIELDS.items():
         if line.get(field) is not None:
             value = line[field]
-            told.append(pattern.format(shown(field, value) if field == "accuracy" else value))
+            parts.append(pattern.format(shown(field, value) if field == "accuracy" else value))
     if line.get("step_s") and line.get("exchange_s") is not None:
-        told.append(f"exchange {line['exchange_s'] / line['step_s']:.0%}")
+        parts.append(f"exchange {line['exchange_s'] / line['step_s']:.0%}")
     if eta_s is not None:
-        told.append(f"eta {clock_text(eta_s)}")
-    return " ".join(told) + noise_text(line, ranks)
+        parts.append(f"eta {clock_text(eta_s)}")
+    return " ".join(parts) + noise_text(line, ranks)
 
 
 def noise_text(line: Line, ranks: int) -> str:
-    """The batch and its measured noise, e.g. " | B 512 = 8x4x16 | B_S 3.1k [2.2k-4.6k] | ...".
+    """Format the batch size and the gradient noise estimate for a progress line. Local.
 
-    Ranks x passes x samples of a pass, where these make the batch without a rest. Local.
+    An example is " | B 512 = 8x4x16 | B_S 3.1k [2.2k-4.6k] | ...". The product is ranks x
+    micro-batches x micro-batch size, and is shown only if the batch divides evenly.
     """
     if line.get("bs_low") is None:
         return ""
     batch, passes = line["batch_global"], line["passes"] or 1
-    each, rest = divmod(batch, ranks * passes)
-    parts = [f"B {batch}" + ("" if rest else f" = {ranks}x{passes}x{each}")]
+    micro_batch, rest = divmod(batch, ranks * passes)
+    parts = [f"B {batch}" + ("" if rest else f" = {ranks}x{passes}x{micro_batch}")]
     b_s, high = line["bs_bound"], line["bs_high"]
     noise = NoiseEstimate(
         b_s=math.nan if b_s is None else b_s,
@@ -193,13 +197,13 @@ _STEP_FIELDS = {
 
 
 def describe(line: Line) -> str:
-    """A record line other than a step's, in words. Local."""
+    """Format an evaluation, checkpoint or note line of metrics.jsonl for the console. Local."""
     if line["kind"] == "eval":
-        own = line.get("metrics") or {}
-        measured = _numbers({key: line.get(key) for key in MEASURED} | own)
-        took = f" ({line['eval_s']:.1f} s)" if line.get("eval_s") is not None else ""
+        custom = line.get("metrics") or {}
+        measured = _numbers({key: line.get(key) for key in MEASURED} | custom)
+        duration = f" ({line['eval_s']:.1f} s)" if line.get("eval_s") is not None else ""
         best = " (the best so far)" if line.get("since_best") == 0 else ""
-        return f"evaluation at step {line['step']}: {measured}{best}{took}"
+        return f"evaluation at step {line['step']}: {measured}{best}{duration}"
     if line["kind"] == "checkpoint":
         head = f"checkpoint of step {line['saved_step']}"
         if not line["ok"]:
@@ -210,15 +214,15 @@ def describe(line: Line) -> str:
 
 
 def _result_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
-    """Local. Per measure a row of the average of all replicas, and one of the replicas' own."""
+    """Return summary rows for each metric: the averaged model's value and the replicas' range."""
     rows = []
     for name in [name for name in results if not name.startswith(("replica_", "leader_"))]:
         rows.append((f"held-out {name}", shown(name, results[name])))
         if f"replica_{name}_mean" in results:
-            least, mean, most = (
-                shown(name, results[f"replica_{name}_{which}"]) for which in ("min", "mean", "max")
+            low, mean, high = (
+                shown(name, results[f"replica_{name}_{stat}"]) for stat in ("min", "mean", "max")
             )
-            text = f"{least} to {most}, mean {mean}"
+            text = f"{low} to {high}, mean {mean}"
             if f"leader_{name}" in results:
                 text += f"; leader {shown(name, results[f'leader_{name}'])}"
             rows.append((f"{name} of replicas", text))
@@ -226,7 +230,7 @@ def _result_rows(results: Mapping[str, float]) -> list[tuple[str, str]]:
 
 
 def summary_rows(summary: Summary) -> list[tuple[str, str]]:
-    """Name and value of each row of the closing summary. Local."""
+    """Return the label and value of each row in the run's final summary table. Local."""
     rows = _result_rows(summary.results)
     duration_s = summary.duration_s
     if summary.steps and duration_s > 0:
@@ -251,10 +255,10 @@ def summary_rows(summary: Summary) -> list[tuple[str, str]]:
 
 
 def batch_equation(batch_global: int, size: int) -> str:
-    """How a global batch is made, e.g. "batch_global 1,024 = 8 ranks x 128". Local."""
-    each, more = divmod(batch_global, size)
-    ranks = f"{size} rank{'s' if size > 1 else ''} x {each:,}"
-    return f"batch_global {batch_global:,} = {ranks}" + (f" + {more}" if more else "")
+    """Format how the batch is split over ranks: "batch_global 1,024 = 8 ranks x 128". Local."""
+    per_rank, remainder = divmod(batch_global, size)
+    ranks = f"{size} rank{'s' if size > 1 else ''} x {per_rank:,}"
+    return f"batch_global {batch_global:,} = {ranks}" + (f" + {remainder}" if remainder else "")
 
 
 def _numbers(values: dict[str, float | None]) -> str:

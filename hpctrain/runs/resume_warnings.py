@@ -1,4 +1,7 @@
-"""Warnings about what a resumed script would lose, and their file in the run folder. No torch."""
+"""Warns about state that a script would lose on resume, and stores the warnings in warnings.json.
+
+Imports no torch.
+"""
 
 from __future__ import annotations
 
@@ -54,16 +57,16 @@ class ResumeWarnings:
         self._reported: list[tuple[str, str]] = []
 
     def open(self, folder: Path) -> None:
-        """Take over the warnings of earlier attempts from the claimed run folder."""
+        """Load the warnings of earlier attempts from the run folder, whose lease this job holds."""
         if self._rank == 0:
             earlier = read_warnings(folder)
             self._folder = folder
-            self._reported = [one for one in earlier if one[0] not in self._ignored]
+            self._reported = [entry for entry in earlier if entry[0] not in self._ignored]
             if self._reported != earlier:
                 self._write()
 
     def warn(self, category: str, text: str) -> None:
-        """Report a warning, unless it is ignored or was reported before. Call `open` first.
+        """Print a warning, unless it is ignored or a repeat. Call `load_previous` first.
 
         Args:
             category: One of `CATEGORIES`.
@@ -83,7 +86,7 @@ class ResumeWarnings:
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
         try:
             write_durably(self._folder / FILE, content.encode())
-        except OSError as error:  # the warning has been printed, and training can go on
+        except OSError as error:  # the warning has been printed, and training can continue
             log.warning("%s was not written: %s", FILE, reason(error))
 
 

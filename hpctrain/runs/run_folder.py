@@ -1,15 +1,16 @@
-"""The run folder: what is where in it, and its status file.
+"""The layout of a run folder, and the writing of its config.toml, env.json and status.json.
 
     config.toml  env.json           resolved configuration; versions, hosts, topology, git
-    status.json                     state, step, attempt, process; replaced in one step
-    metrics.jsonl                   the record (metrics.py)
-    batch_plan.jsonl                what the batch policy decided (batch_plan.py)
-    logs/rank-00000.log             one per rank (logs.py)
-    claims/00000001/                which job has the folder (lease.py)
-    checkpoints/step-00000100/      (manifest.py)
-    STOP                            its presence asks the run to stop
+    status.json                     state, step, attempt, process; replaced atomically
+    metrics.jsonl                   the metrics log (metrics/metrics_file.py)
+    batch_plan.jsonl                the batch policy's decisions (metrics/batch_plan.py)
+    logs/rank-00000.log             one log per rank (log_files.py)
+    claims/00000001/                the lease that locks the folder for one job (lock/lease.py)
+    checkpoints/step-00000100/      (checkpoint/manifest.py)
+    STOP                            if present, requests that the run stop
 
-Rank 0 writes; the others know path and attempt. One that ends all ranks says so in status.json.
+Only rank 0 writes these files; the other ranks know the path and the attempt. As an exception, a
+rank that aborts the job records that in status.json.
 """
 
 from __future__ import annotations
@@ -34,20 +35,20 @@ log = logging.getLogger(__name__)
 _STATUS_EVERY_S = 5.0
 
 Ending = Literal["stopped", "complete", "failed"]
-"""How a run ended, as status.json says it."""
+"""The state in status.json of a run that has ended."""
 
 
 @dataclass
 class RunFolder:
-    """Paths inside one run folder, and its status file.
+    """The paths inside a run folder, with methods that write its configuration and status files.
 
-    `attempt` counts the starts of this run from 1 and names temporary checkpoint folders.
+    `attempt` counts the launches of this run from 1, and names temporary checkpoint folders.
     """
 
     path: Path
     attempt: int = 1
     ask: Ask = at_once
-    """Has status.json written, by a `Writer` beside the training."""
+    """Schedules a write of status.json, on a `BackgroundWriter` during training."""
     _told_s: float = float("-inf")
     _latest: Status | None = None
 
@@ -80,16 +81,16 @@ class RunFolder:
         return self.path / "tensorboard"
 
     def log(self, rank: int) -> Path:
-        """Log file of one rank. Local."""
+        """Return the path of one rank's log file. Local."""
         return log_path(self.path, rank)
 
     def begin(self, config_text: str | None, environment: Mapping[str, Any]) -> None:
-        """Write config.toml and env.json, and say "running". Local, rank 0.
+        """Write config.toml and env.json, and set the status to "running". Local, rank 0.
 
-        Without `config_text` config.toml stays as it is, or away: a script of one's own has none.
+        If `config_text` is None, as for a custom training loop, config.toml is not touched.
 
         Raises:
-            WriteError: the folder cannot be written.
+            WriteError: The folder cannot be written.
         """
         environment_text = json.dumps(environment, indent=1, default=str) + "\n"
         try:
@@ -98,19 +99,21 @@ class RunFolder:
             if config_text is not None:
                 self.keep_config(config_text)
             self._replace(self.environment, environment_text, OWNER_ONLY)
-            old = read_status(self.path)
-            place = (old.step, old.samples, old.epoch) if old else (0, 0, 0.0)
-            self._write(self._status("running", *place, None))
+            previous = read_status(self.path)
+            progress = (
+                (previous.step, previous.samples, previous.epoch) if previous else (0, 0, 0.0)
+            )
+            self._write(self._status("running", *progress, None))
         except OSError as error:
             raise cannot_write(self.path, error) from None
 
     def keep_config(self, text: str) -> None:
-        """Write config.toml. Local, rank 0.
+        """Write the resolved configuration to config.toml. Local, rank 0.
 
-        What an earlier attempt wrote differently is kept as `config.attempt-1.toml` and the like.
+        A differing file from an earlier attempt is kept, for example as `config.attempt-1.toml`.
 
         Raises:
-            WriteError: the folder cannot be written.
+            WriteError: The folder cannot be written.
         """
         try:
             self._replace(self.config, text)
@@ -118,10 +121,9 @@ class RunFolder:
             raise cannot_write(self.config, error) from None
 
     def running(self, step: int, samples: int, epoch: float) -> None:
-        """Bring status.json up to date, at most every 5 s. Local, rank 0.
+        """Write the current progress to status.json, at most every 5 s. Local, rank 0.
 
-        A full disk is logged and does not end the run: whether it may go on is the checkpoints'
-        business (`checkpoint.on_error`).
+        A full disk is logged and does not end the run. `checkpoint.on_error` decides that.
         """
         if time.monotonic() - self._told_s >= _STATUS_EVERY_S:
             self._tell(self._status("running", step, samples, epoch, None))
@@ -134,34 +136,39 @@ class RunFolder:
         epoch: float,
         exit_code: int,
     ) -> None:
-        """Write how the run ended. Local, rank 0. A full disk is logged.
+        """Write the run's final state and exit code to status.json. Local, rank 0.
 
-        A rank that has ended all of them has said why; what fails here then only follows from it.
+        A full disk is logged. If another rank has aborted the job and recorded its failure, that
+        status is kept, because a failure on rank 0 is then only a consequence.
         """
-        found = read_status(self.path) if state == "failed" else None
-        is_reported = found and found.rank and found.attempt == self.attempt
-        if found and is_reported and not _is_cause(exit_code, found):
+        status = read_status(self.path) if state == "failed" else None
+        is_reported = status and status.rank and status.attempt == self.attempt
+        if status and is_reported and not _is_cause(exit_code, status):
             return
         self._tell(self._status(state, step, samples, epoch, exit_code))
 
     def cut_short(self, rank: int, exit_code: int) -> None:
-        """Another rank than 0 ends all of them, and rank 0 will not say so. Local, that rank."""
-        found = read_status(self.path)
-        if not found or found.attempt != self.attempt:
+        """Mark the run as failed in status.json before a rank other than 0 aborts the job. Local.
+
+        The aborting rank calls this, because rank 0 will be killed before it can write.
+        """
+        status = read_status(self.path)
+        if not status or status.attempt != self.attempt:
             return
-        if found.state == "running" or _is_cause(exit_code, found):
+        if status.state == "running" or _is_cause(exit_code, status):
             self._latest = replace(
-                found, state="failed", exit_code=exit_code, rank=rank, updated_s=time.time()
+                status, state="failed", exit_code=exit_code, rank=rank, updated_s=time.time()
             )
             self._write_latest()
 
     def _replace(self, path: Path, text: str, mode: int = 0o666) -> None:
-        kept = path.with_name(f"{path.stem}.attempt-{self.attempt - 1}{path.suffix}")
+        """Replace a file, and back up differing old content under the previous attempt's name."""
+        backup = path.with_name(f"{path.stem}.attempt-{self.attempt - 1}{path.suffix}")
         try:
             if path.exists() and (old := read_small(path)) != text.encode():
-                write_durably(kept, old, mode)  # copied: at every moment there is a `path`
-        except PermissionError:  # a colleague's env.json, whose run goes on here
-            os.replace(path, kept)
+                write_durably(backup, old, mode)  # a copy, so that `path` always exists
+        except PermissionError:  # another user's env.json, whose run is resumed here
+            os.replace(path, backup)
         write_durably(path, text.encode(), mode)
 
     def _status(
@@ -197,15 +204,15 @@ class RunFolder:
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
-            # The last word finds room all the same: the block that the file has already.
+            # On a full disk, overwrite in place: the file's existing block needs no new space.
             with open(path, "r+b", buffering=0) as file:
                 file.write(text)
                 file.truncate()
 
 
-def _is_cause(exit_code: int, found: Status) -> bool:
-    """Return whether a rank's own failure explains the lost process that the status reports."""
-    return found.exit_code == EXIT_PROCESS_LOST != exit_code
+def _is_cause(exit_code: int, status: Status) -> bool:
+    """Return True if a rank's own failure explains the lost process that status.json reports."""
+    return status.exit_code == EXIT_PROCESS_LOST != exit_code
 
 
 def shortest_path(path: Path) -> Path:
@@ -217,12 +224,15 @@ def shortest_path(path: Path) -> Path:
 
 
 def log_path(path: Path, rank: int) -> Path:
-    """Log file of one rank of the run at `path`. Local."""
+    """Return the path of one rank's log file in the run folder `path`. Local."""
     return path / "logs" / f"rank-{rank:05d}.log"
 
 
 def cannot_write(path: Path, error: OSError) -> WriteError:
-    """The error for a run folder that cannot be written. Local."""
+    """Build the `WriteError`, with advice, for a path in the run folder that is unwritable.
+
+    Local.
+    """
     where = error.filename or path
     return WriteError(
         f"cannot write {where}: {reason(error)}. Free space, correct the permissions, or choose "

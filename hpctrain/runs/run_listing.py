@@ -1,4 +1,4 @@
-"""`hpctrain status` without a run: all runs of a folder, a line each. No torch, no MPI."""
+"""The table of all runs in a folder that `hpctrain status` prints. Imports no torch or MPI."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ from hpctrain.runs.text_escaping import one_line
 from hpctrain.units import UNKNOWN
 
 HEADS = ("state", "step", "loss", "held-out", "job", "updated", "run")
-"""The name is last: a long one then moves no column."""
+"""The column titles. The run's name comes last, so that a long name shifts no other column."""
 _SIGNS = ("status.json", CLAIMS)
 _SILENT_S = 600.0
-"""A run that goes on writes its status every few seconds."""
+"""The age at which a status counts as stale. A running job rewrites it every few seconds."""
 _LOOKED_AT_BYTES = 1 << 16
-"""Of a record: 500 runs must not take long."""
+"""The bytes read from the end of each metrics.jsonl; few, so that listing 500 runs is fast."""
 
 _Line = tuple[float, tuple[str, ...]]
 
 
-def listing(place: Path) -> str:
-    """All runs below a folder, and jobs that will begin one; the newest first. Local.
+def listing(root: Path) -> str:
+    """Format a table of the runs below a folder and of queued new runs, newest first. Local.
 
-    "silent" is a run of another host that has long given no sign of life. "" for a folder that is a
-    run itself, or has none.
+    The state "silent" marks a run on another host whose status is stale. Returns "" if the folder
+    is itself a run or contains none.
     """
-    if any((place / sign).exists() for sign in _SIGNS):
+    if any((root / marker).exists() for marker in _SIGNS):
         return ""
     scheduler = here()
     queue = scheduler.mine() if scheduler else []
-    runs = runs_below(place, *_SIGNS)
+    runs = runs_below(root, *_SIGNS)
     lines = [line for run in runs if (line := _line(run, queue))]
-    lines += _not_begun(place, queue, runs)
+    lines += _not_begun(root, queue, runs)
     if not lines:
         return ""
     rows = [HEADS, *(tuple(map(one_line, cells)) for _, cells in sorted(lines, reverse=True))]
@@ -52,72 +52,63 @@ def listing(place: Path) -> str:
 
 def _aligned(cells: Sequence[str], widths: Sequence[int]) -> str:
     state, *numbers, run = cells
-    told = (text.rjust(width) for text, width in zip(numbers, widths[1:], strict=False))
-    return "  ".join([state.ljust(widths[0]), *told, run])
+    aligned = (text.rjust(width) for text, width in zip(numbers, widths[1:], strict=False))
+    return "  ".join([state.ljust(widths[0]), *aligned, run])
 
 
 def _line(run: Path, queue: Iterable[InQueue]) -> _Line | None:
-    """When a run was last heard of, and its cells; None for what is no run."""
+    """Return the time of a run's last update and its table cells, or None if it is not a run."""
     try:
-        found = read_status(run)
-    except HpctrainError:  # of a newer hpctrain
+        status = read_status(run)
+    except HpctrainError:  # a newer hpctrain wrote it
         return (run / "status.json").stat().st_mtime, ("newer", *[UNKNOWN] * 5, str(run))
-    if found is None:
-        holder = holder_of(run)
-        told = ("starting", *[UNKNOWN] * 3, (holder.job_id or UNKNOWN) if holder else "", "now")
-        return (time.time(), (*told, str(run))) if holder else None
-    jobs = {job.id: job for job in queue if found.job_id == job.id or job.name == run.name}
-    state = _state(found, jobs.get(found.job_id or ""))
-    waits = (
-        [job.id for job in jobs.values() if job.state == "waiting"] if state != "running" else []
-    )
+    if status is None:
+        owner = holder_of(run)
+        starting = ("starting", *[UNKNOWN] * 3, (owner.job_id or UNKNOWN) if owner else "", "now")
+        return (time.time(), (*starting, str(run))) if owner else None
+    jobs = {job.id: job for job in queue if status.job_id == job.id or job.name == run.name}
+    state = _state(status, jobs.get(status.job_id or ""))
+    pending = [job.id for job in jobs.values() if job.state == "waiting" and state != "running"]
     training, held_out = _losses(run / "metrics.jsonl")
-    job = f"{waits[0]} waits" if waits else found.job_id or UNKNOWN
-    cells = (
-        state,
-        f"{found.step:,}",
-        training,
-        held_out,
-        job,
-        f"{age_text(found.updated_s)} ago",
-        str(run),
-    )
-    return found.updated_s, cells
+    job = f"{pending[0]} waits" if pending else status.job_id or UNKNOWN
+    age = f"{age_text(status.updated_s)} ago"
+    return status.updated_s, (state, f"{status.step:,}", training, held_out, job, age, str(run))
 
 
-def _state(found: Status, job: InQueue | None) -> str:
-    alive = is_running(found)
-    if found.state != "running" or alive:
-        return found.state
+def _state(status: Status, job: InQueue | None) -> str:
+    """Return the state to display, which is "killed" or "silent" if "running" is out of date."""
+    alive = is_running(status)
+    if status.state != "running" or alive:
+        return status.state
     if alive is False or (job and job.state == "waiting"):
         return "killed"
-    heard = time.time() - found.updated_s < _SILENT_S
-    return "running" if heard or job else "silent"
+    is_recent = time.time() - status.updated_s < _SILENT_S
+    return "running" if is_recent or job else "silent"
 
 
-def _losses(record: Path) -> tuple[str, str]:
-    """Of the last step and of the last evaluation, where they are near the end."""
-    found: dict[str, str] = {}
+def _losses(metrics_path: Path) -> tuple[str, str]:
+    """Return the last training and validation loss, if they are near the end of metrics.jsonl."""
+    losses: dict[str, str] = {}
     try:
-        for _, raw in newest_first(record, b'"loss"', _LOOKED_AT_BYTES):
+        for _, raw in newest_first(metrics_path, b'"loss"', _LOOKED_AT_BYTES):
             line = checked(parse(raw)) or {}
             if line.get("loss") is not None:
-                found.setdefault(line["kind"], f"{line['loss']:.4g}")
-            if len(found) == 2:
+                losses.setdefault(line["kind"], f"{line['loss']:.4g}")
+            if len(losses) == 2:
                 break
     except OSError:
         pass  # killed before its first line
-    return found.get("step", UNKNOWN), found.get("eval", UNKNOWN)
+    return losses.get("step", UNKNOWN), losses.get("eval", UNKNOWN)
 
 
-def _not_begun(place: Path, queue: Sequence[InQueue], runs: Sequence[Path]) -> list[_Line]:
-    """Jobs that wait to begin a run here: `hpctrain submit` left NAME.job."""
-    begun = {run.name for run in runs}
+def _not_begun(root: Path, queue: Sequence[InQueue], runs: Sequence[Path]) -> list[_Line]:
+    """Return rows for queued jobs that will start a new run here (they have a NAME.job folder)."""
+    started = {run.name for run in runs}
     waiting = {
-        job.name: job.id for job in queue if job.state == "waiting" and job.name not in begun
+        job.name: job.id for job in queue if job.state == "waiting" and job.name not in started
     }
     return [
-        (time.time(), ("waiting", *[UNKNOWN] * 3, job_id, UNKNOWN, str(place / name)))
+        (time.time(), ("waiting", *[UNKNOWN] * 3, job_id, UNKNOWN, str(root / name)))
         for name, job_id in waiting.items()
-        if (place / f"{name}.job").is_dir()
+        if (root / f"{name}.job").is_dir()
     ]

@@ -1,4 +1,4 @@
-"""What a run is called, and with it the folder it makes."""
+"""Derives a run's name, which is also its folder name, from arbitrary text."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import unicodedata
 from pathlib import Path
 
 NAME = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"
-"""Names that are given."""
+"""The regular expression that a run name given by the user must match."""
 
 
 def name_for(stem: str, runs: Path = Path("runs")) -> str:
-    """Make a run's name, in ASCII, of any text, such as the stem of its configuration file. Local.
+    """Derive an ASCII run name from any text, such as the stem of the configuration file. Local.
 
     A name that had to change much ends in a hash of the whole text, so that different texts make
     different folders. Both Unicode forms of an accent give the same name, except where `runs`
@@ -33,10 +33,10 @@ def _in_ascii(stem: str) -> str:
     if re.match(NAME, name):
         return name
     plain = unicodedata.normalize("NFKD", stem).encode("ascii", "ignore").decode()
-    words = re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("._-")[:50]
+    slug = re.sub(r"[^A-Za-z0-9._-]+", "-", plain).strip("._-")[:50]
     try:
         encoded = os.fsencode(stem)
     except UnicodeEncodeError:  # a name from a TOML file, under an ASCII locale
         encoded = stem.encode("utf-8", "surrogatepass")
-    mark = hashlib.sha256(encoded).hexdigest()[:6]
-    return "-".join(filter(None, ["" if words[:1].isalpha() else "run", words, mark]))
+    digest = hashlib.sha256(encoded).hexdigest()[:6]
+    return "-".join(filter(None, ["" if slug[:1].isalpha() else "run", slug, digest]))

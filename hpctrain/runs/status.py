@@ -1,4 +1,7 @@
-"""status.json: where a run stands, and whether its process is alive. No torch, no MPI."""
+"""Reads status.json (a run's state and progress) and checks whether its process is alive.
+
+Imports no torch or MPI.
+"""
 
 from __future__ import annotations
 
@@ -21,33 +24,33 @@ FORMAT = 1
 
 @dataclass(frozen=True)
 class Status:
-    """Content of status.json."""
+    """The content of status.json: a run's state, progress and process. The fields are its keys."""
 
     state: str
-    """running, stopped (early, on request; checkpoint good), complete, or failed."""
+    """One of running, stopped (early on request, with a valid checkpoint), complete or failed."""
     step: int
     samples: int
     epoch: float
     attempt: int
-    """How many times this run was started."""
+    """The number of times that this run has been launched."""
     exit_code: int | None
-    """None while running."""
+    """The exit code, or None while the run is running."""
     pid: int
-    """Process of rank 0 on `host`."""
+    """The process id of rank 0 on `host`."""
     pid_start: int | None
-    """Its start in clock ticks since boot: tells it from a later process of the same number."""
+    """The process's start time in clock ticks since boot, which detects a reused process id."""
     host: str
     job_id: str | None
     """SLURM_JOB_ID or PBS_JOBID."""
     updated_s: float
-    """When this was written, in seconds since the epoch."""
+    """The Unix time at which the status was written."""
     rank: int = 0
-    """The one that ended the run."""
+    """The rank that ended the run."""
     format: int | None = FORMAT
-    """None: by a release whose runs made no claims (lease.py)."""
+    """The format version. None marks a release that did not take leases (lock/lease.py)."""
 
     def to_json(self) -> str:
-        """Local. With the time in words as well."""
+        """Serialize the status as JSON, adding the update time as an ISO 8601 string. Local."""
         updated = datetime.fromtimestamp(self.updated_s, timezone.utc).isoformat(timespec="seconds")
         return json.dumps({**asdict(self), "updated": updated}, indent=1) + "\n"
 
@@ -56,44 +59,41 @@ _STATUS = TypeAdapter(Status)
 
 
 def read_status(path: Path) -> Status | None:
-    """Status of the run folder `path`, None if it has none that can be read. Local.
+    """Read a run folder's status.json; return None if it is missing or damaged. Local.
 
     Raises:
-        NewerFormat: a newer hpctrain wrote it.
+        NewerFormatError: A newer hpctrain wrote it.
     """
     file = path / "status.json"
     try:
-        content = json.loads(read_small(file))
-        found = {"format": None, **content}
+        content = {"format": None, **json.loads(read_small(file))}
     except (OSError, ValueError, TypeError, RecursionError):
         return None
-    require_format(found["format"], FORMAT, file)
-    return None if misfits(found) else _STATUS.validate_python(found)
+    require_format(content["format"], FORMAT, file)
+    return None if misfits(content) else _STATUS.validate_python(content)
 
 
 def misfits(content: Mapping[str, Any]) -> str:
-    """Which fields of a status.json are missing or of another type; "" where none is. Local."""
+    """Describe the missing or wrongly typed fields of a status.json; "" if it is valid. Local."""
     try:
         _STATUS.validate_python({"format": None, **content})
     except ValidationError as error:
-        told = [f"{e['loc'][0]}: {e['msg']}" for e in error.errors() if e["type"] != "missing"]
-        return "; ".join(told) or "fields are missing"
+        problems = [f"{e['loc'][0]}: {e['msg']}" for e in error.errors() if e["type"] != "missing"]
+        return "; ".join(problems) or "fields are missing"
     return ""
 
 
 def is_running(status: Status) -> bool | None:
-    """Whether the run's process is alive; None if that cannot be seen from this host. Local."""
+    """Return whether the run's process is alive, or None if this host cannot check that. Local."""
     if status.state != "running":
         return False
-    if status.host != socket.gethostname():
-        return None
-    if not Path("/proc/self/stat").exists():
+    if status.host != socket.gethostname() or not Path("/proc/self/stat").exists():
         return None
     return status.pid != os.getpid() and start_of(status.pid) == status.pid_start
 
 
 def this_process() -> dict[str, Any]:
-    """The fields of `Status` that name this process. Local."""
+    """Return the status.json fields that identify this process: pid, start, host and job. Local."""
     return {
         "pid": os.getpid(),
         "pid_start": start_of(os.getpid()),
@@ -103,12 +103,12 @@ def this_process() -> dict[str, Any]:
 
 
 def job_id(environment: Mapping[str, str] = os.environ) -> str | None:
-    """The scheduler's name of this job, None outside of one. Local."""
+    """Return the id of the SLURM or PBS job that this process runs in, or None. Local."""
     return environment.get("SLURM_JOB_ID") or environment.get("PBS_JOBID")
 
 
 def start_of(pid: int) -> int | None:
-    """When a process began, in clock ticks since boot; None if it is no more. Local."""
+    """Return a process's start time in clock ticks since boot, or None if it has exited. Local."""
     try:
         state, *rest = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
         return None if state in "ZX" else int(rest[18])

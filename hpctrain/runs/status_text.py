@@ -1,4 +1,4 @@
-"""What `hpctrain status`, `stop` and `logs` print about a run folder. No torch, no MPI, no rich."""
+"""The output of `hpctrain status`, `stop` and `logs` for one run. Imports no torch, MPI or rich."""
 
 from __future__ import annotations
 
@@ -14,18 +14,8 @@ from itertools import islice
 from pathlib import Path
 from shlex import quote
 
-from hpctrain.errors import (
-    EXIT_BACKEND,
-    EXIT_CANNOT_WRITE,
-    EXIT_COMPLETE,
-    EXIT_CONFIG,
-    EXIT_DATA,
-    EXIT_INTERNAL,
-    EXIT_PROCESS_LOST,
-    EXIT_STOPPED,
-    DataError,
-    UsageError,
-)
+from hpctrain import errors
+from hpctrain.errors import DataError, UsageError
 from hpctrain.runs.bounded_read import RefusedFile, open_file, read_lines, read_small
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import reason, write_durably
@@ -43,34 +33,38 @@ from hpctrain.runs.text_escaping import one_line
 from hpctrain.units import size_text, time_text
 
 _MEANINGS = {
-    EXIT_COMPLETE: "complete",
-    EXIT_DATA: "data are missing or damaged; the log names the file",
-    EXIT_BACKEND: "a library, launcher or device is missing; the log says which",
-    EXIT_INTERNAL: "an exception, inf or NaN in the training, or a stalled run; see the log",
-    EXIT_PROCESS_LOST: "a node or a process was lost; --resume auto resumes, as job scripts do",
-    EXIT_CANNOT_WRITE: "no room for the run folder; free some, then --resume auto",
-    EXIT_STOPPED: "stopped early, and saved; --resume auto goes on",
-    EXIT_CONFIG: "a mistake in the configuration; the log names the key",
+    errors.EXIT_COMPLETE: "complete",
+    errors.EXIT_DATA: "data are missing or damaged; the log names the file",
+    errors.EXIT_BACKEND: "a library, launcher or device is missing; the log says which",
+    errors.EXIT_INTERNAL: "an exception, inf or NaN in training, or a stalled run; see the log",
+    errors.EXIT_PROCESS_LOST: "a node or process died; --resume auto resumes, as job scripts do",
+    errors.EXIT_CANNOT_WRITE: "no space for the run folder; free some, then use --resume auto",
+    errors.EXIT_STOPPED: "stopped early with a checkpoint; --resume auto resumes",
+    errors.EXIT_CONFIG: "a mistake in the configuration; the log names the key",
 }
 _BEFORE_MESSAGE = re.compile(r"[\d-]+ [\d:,]+ [A-Z]+ +|hpctrain\.errors\.")
 _SEARCHED_BYTES = 1 << 26
 _MAX_METRICS = 20
-"""Of a user's own metrics in a row of `status`."""
+"""The maximum number of user-defined metrics in one row of `hpctrain status`."""
 
 
 def status(path: Path) -> str:
-    """Where a run stands, as aligned lines. Local.
+    """Format a run's state, progress, metrics and checkpoints for `hpctrain status`. Local.
 
     Raises:
-        UsageError: there is no run; names those nearby.
+        UsageError: There is no run at `path`. The message suggests runs nearby.
     """
-    if holder := _starting(path):
-        state = f"starting, its first step is still to come ({holder})"
+    if owner := _starting(path):
+        state = f"starting, its first step is still to come ({owner})"
         return f"run    {one_line(path)}\nstate  {one_line(state)}"
-    found = _status_of(path)
+    run_status = _status_of(path)
     require_known(path / "metrics.jsonl", "metrics.jsonl")
     line = last_line(path / "metrics.jsonl", "step")
-    rows = [("run", str(path)), ("state", _state_text(path, found)), _reached(found, line)]
+    rows = [
+        ("run", str(path)),
+        ("state", _state_text(path, run_status)),
+        _reached(run_status, line),
+    ]
     rows += _last_lines(path / "metrics.jsonl", line)
     saved = manifest.checkpoints(path / "checkpoints")
     if saved:
@@ -78,12 +72,12 @@ def status(path: Path) -> str:
         rows.append(("checkpoint", f"{saved[0].name} ({age} ago), {len(saved)} kept"))
     else:
         rows.append(("checkpoint", "none"))
-    if found.exit_code is not None:
-        rows.append(("exit code", _meaning(path, found.exit_code)))
-        if found.exit_code and (said := _last_said(path, found.rank)):
-            rows.append(("log", said))
-    if found.job_id:
-        rows.append(("job", found.job_id))
+    if run_status.exit_code is not None:
+        rows.append(("exit code", _meaning(path, run_status.exit_code)))
+        if run_status.exit_code and (message := _last_said(path, run_status.rank)):
+            rows.append(("log", message))
+    if run_status.job_id:
+        rows.append(("job", run_status.job_id))
     rows += [("warning", text) for _, text in read_warnings(path)]
     width = max(len(name) for name, _ in rows)
     return "\n".join(
@@ -92,25 +86,25 @@ def status(path: Path) -> str:
 
 
 def _meaning(path: Path, exit_code: int) -> str:
-    """An exit code, and what it says of this run."""
+    """Format an exit code with its meaning for this run and advice on how to continue."""
     signal = exit_code - 128
-    other = f"killed by signal {signal}" if signal > 0 else "the program's own; see the log"
-    again = "the same command" if is_script(path) else "--resume auto"
-    meaning = _MEANINGS.get(exit_code, other).replace("--resume auto", again)
+    fallback = f"killed by signal {signal}" if signal > 0 else "the program's own; see the log"
+    resume_hint = "the same command" if is_script(path) else "--resume auto"
+    meaning = _MEANINGS.get(exit_code, fallback).replace("--resume auto", resume_hint)
     return f"{exit_code}: {meaning}"
 
 
 def _last_said(path: Path, rank: int) -> str:
-    """The end of a rank's log, which says why a run ended early, without time and level."""
+    """Return the last line of a rank's log, without time and level. It explains an early exit."""
     try:
-        said = _BEFORE_MESSAGE.sub("", logs(path, rank, lines=1))
-        return f"rank {rank}: {said}" if rank else said
+        message = _BEFORE_MESSAGE.sub("", logs(path, rank, lines=1))
+        return f"rank {rank}: {message}" if rank else message
     except UsageError:
         return ""
 
 
 def _folded(text: str, indent: int) -> str:
-    """Text that fits a person's terminal, beside what stands left of it; else one line."""
+    """Wrap text to the terminal's width with a hanging indent, if stdout is a terminal."""
     if not sys.stdout.isatty():
         return text
     width = max(shutil.get_terminal_size().columns - indent, 24)
@@ -121,43 +115,46 @@ def _folded(text: str, indent: int) -> str:
 
 def last_step(path: Path) -> int:
     """Return the last step that a run's status or metrics log reports, or 0. Local."""
-    found, line = read_status(path), last_line(path / "metrics.jsonl", "step")
-    return max(found.step if found else 0, line["step"] if line else 0)
+    run_status, line = read_status(path), last_line(path / "metrics.jsonl", "step")
+    return max(run_status.step if run_status else 0, line["step"] if line else 0)
 
 
 def evaluated(path: Path) -> dict[str, float]:
-    """What hpctrain itself measured in a run's last evaluation, such as `loss`. Local."""
+    """Return the built-in metrics, such as `loss`, of a run's last evaluation. Local."""
     line = last_line(path / "metrics.jsonl", "eval") or {}
     return {name: line[name] for name in MEASURED if line.get(name) is not None}
 
 
 def stop(path: Path) -> str:
-    """Ask a run to save and exit with 75 by its STOP file; what happens next, in words. Local.
+    """Create the STOP file, which makes a run write a checkpoint and exit with code 75. Local.
+
+    Returns:
+        A confirmation to print.
 
     Raises:
-        UsageError: there is no run, or it is not running.
-        WriteError: the folder cannot be written.
+        UsageError: There is no run, or it is not running.
+        WriteError: The folder cannot be written.
     """
     if not _starting(path):
-        found = _status_of(path)
-        state = _state_text(path, found)
-        if found.state != "running":
+        run_status = _status_of(path)
+        state = _state_text(path, run_status)
+        if run_status.state != "running":
             raise UsageError(f"{path}: is not running ({state}); nothing to stop")
-        if is_running(found) is False:
+        if is_running(run_status) is False:
             raise UsageError(f"{path}: nothing to stop; {state}")
     folder = RunFolder(path)
     try:
         write_durably(folder.stop_file, b"")
     except OSError as error:
         raise cannot_write(folder.stop_file, error) from None
-    return f"{one_line(path)}: asked to stop; it saves after the present step and exits with 75"
+    return f"{one_line(path)}: asked to stop; it checkpoints after this step and exits with 75"
 
 
 def logs(path: Path, rank: int = 0, lines: int = 40) -> str:
-    """The last lines of one rank's log. Local.
+    """Return the last lines of one rank's log file. Local.
 
     Raises:
-        UsageError: there is no run, or no log of that rank; names the ranks that have one.
+        UsageError: There is no run, or that rank has no log. The message lists the ranks that do.
     """
     file = log_path(path, rank)
     try:
@@ -171,29 +168,30 @@ def logs(path: Path, rank: int = 0, lines: int = 40) -> str:
         names = sorted(other.stem for other in file.parent.glob("rank-*.log"))
         numbers = (name.removeprefix("rank-") for name in names)
         ranks = [str(int(number)) for number in numbers if number.isdecimal()]
-        have = f"there are logs of rank {', '.join(ranks)}" if ranks else "there are no logs"
-        raise UsageError(f"{path}: no log of rank {rank}; {have}") from None
+        hint = f"there are logs of rank {', '.join(ranks)}" if ranks else "there are no logs"
+        raise UsageError(f"{path}: no log of rank {rank}; {hint}") from None
 
 
 def _starting(path: Path) -> Holder | None:
-    """Who has claimed the run and not yet written its status, as while data load."""
-    holder, found = holder_of(path), read_status(path)
-    if holder and found and (found.host, found.pid) == (holder.host, holder.pid):
+    """Return the run's lock owner if it has not written status.json yet, as while data loads."""
+    owner, run_status = holder_of(path), read_status(path)
+    if owner and run_status and (run_status.host, run_status.pid) == (owner.host, owner.pid):
         return None
-    return holder
+    return owner
 
 
 def _status_of(path: Path) -> Status:
-    found = read_status(path)
-    if found is not None:
-        return found
+    """Read a run's status.json, or raise an error that explains why it cannot be read."""
+    run_status = read_status(path)
+    if run_status is not None:
+        return run_status
     if (file := path / "status.json").exists():
         raise DataError(
-            f"{file}: {_problem(file)}. Record and checkpoints do not need it, and a start with "
-            f"--out {quote(str(path))} --resume auto writes it anew"
+            f"{file}: {_problem(file)}. Metrics and checkpoints do not need it, and a launch with "
+            f"--out {quote(str(path))} --resume auto rewrites it"
         )
-    what = "is no run folder (no status.json)" if path.is_dir() else "does not exist"
-    raise UsageError(f"{path}: {what}; {nearby(path)}")
+    problem = "is not a run folder (no status.json)" if path.is_dir() else "does not exist"
+    raise UsageError(f"{path}: {problem}; {nearby(path)}")
 
 
 def _problem(file: Path) -> str:
@@ -208,42 +206,52 @@ def _problem(file: Path) -> str:
     return f"is damaged ({misfits(content) if isinstance(content, dict) else 'fields are missing'})"
 
 
-def _state_text(path: Path, found: Status) -> str:
-    if found.state != "running":
-        return f"{found.state} (attempt {found.attempt})"
-    process = f"process {found.pid} on {found.host}"
-    alive = is_running(found)
+def _state_text(path: Path, run_status: Status) -> str:
+    if run_status.state != "running":
+        return f"{run_status.state} (attempt {run_status.attempt})"
+    process = f"process {run_status.pid} on {run_status.host}"
+    alive = is_running(run_status)
     if alive is None:
-        return f"running when last heard of (attempt {found.attempt}, {process})"
+        return f"running at its last update (attempt {run_status.attempt}, {process})"
     if alive:
-        return f"running (attempt {found.attempt}, {process})"
-    return f"killed without a word: {process} is gone; start it again with " + (
+        return f"running (attempt {run_status.attempt}, {process})"
+    return f"killed without notice: {process} is gone; start it again with " + (
         "the same command" if is_script(path) else f"--out {quote(str(path))} --resume auto"
     )
 
 
 def is_script(path: Path) -> bool:
-    """Whether a run is that of a script with a loop of its own, which has no configuration."""
+    """Return True if the run belongs to a custom training loop, which writes no config.toml."""
     return (path / "env.json").exists() and not (path / "config.toml").exists()
 
 
-def _reached(found: Status, line: Line | None) -> tuple[str, str]:
-    """How far a run is: status.json is written every few seconds, and not when a run is killed."""
-    step, samples, epoch, told_s = found.step, found.samples, found.epoch, found.updated_s
+def _reached(run_status: Status, line: Line | None) -> tuple[str, str]:
+    """Return the row with the run's step, epoch and samples, from the newer of two sources.
+
+    The last line of metrics.jsonl can be ahead of status.json, which is written only every few
+    seconds and not when a run is killed.
+    """
+    step, samples, epoch, updated_s = (
+        run_status.step,
+        run_status.samples,
+        run_status.epoch,
+        run_status.updated_s,
+    )
     if line and line["step"] > step:
         step, samples, epoch = line["step"], line.get("samples") or 0, line.get("epoch") or 0.0
-        told_s = line.get("time_s") or told_s
+        updated_s = line.get("time_s") or updated_s
     text = f"{step:,}"
     if epoch or samples or not step:  # a loop without a loader has none
         text += f", epoch {epoch:.2f}"
     if samples or not step:
         text += f", {samples:,} samples"
-    return "step", f"{text} ({age_text(told_s)} ago)"
+    return "step", f"{text} ({age_text(updated_s)} ago)"
 
 
-def _last_lines(record: Path, step: Line | None) -> list[tuple[str, str]]:
+def _last_lines(metrics_path: Path, step: Line | None) -> list[tuple[str, str]]:
+    """Return rows for the latest training and validation metrics, traffic and changed settings."""
     rows = []
-    for line, name in ((step, "training"), (last_line(record, "eval"), "evaluation")):
+    for line, name in ((step, "training"), (last_line(metrics_path, "eval"), "evaluation")):
         if line:
             rows.append((name, f"{', '.join(_numbers(line))} (step {line['step']:,})"))
     if step and step.get("bytes_sent_intra") is not None:
@@ -251,42 +259,44 @@ def _last_lines(record: Path, step: Line | None) -> list[tuple[str, str]]:
         source = f" ({step['bytes_source']})" if step.get("bytes_source") else ""
         text = f"{size_text(inside)} inside nodes, {size_text(between)} between nodes{source}"
         rows.append(("sent a step", text))
-    if line := last_line(record, "note", word='"settings": ['):
+    if line := last_line(metrics_path, "note", word='"settings": ['):
         rows.append(("changed", str(line.get("text"))))
     return rows
 
 
 def _numbers(line: Line) -> list[str]:
-    """What a step's or an evaluation's line says of the model and the speed, in words."""
-    own, odd = line.get("metrics") or {}, line.get("non_finite") or {}
-    found = {name: (line.get(name), odd.get(name)) for name in (*MEASURED, "lr")}
-    for name, value in islice(own.items(), _MAX_METRICS):
-        found[str(name)] = value, odd.get(f"metrics.{name}")
-    told = [
+    """Format the metrics and the throughput in a step or evaluation line of metrics.jsonl."""
+    custom, non_finite = line.get("metrics") or {}, line.get("non_finite") or {}
+    metrics = {name: (line.get(name), non_finite.get(name)) for name in (*MEASURED, "lr")}
+    for name, value in islice(custom.items(), _MAX_METRICS):
+        metrics[str(name)] = value, non_finite.get(f"metrics.{name}")
+    parts = [
         f"{name} {shown(name, value) if isinstance(value, int | float) else other}"
-        for name, (value, other) in found.items()
+        for name, (value, other) in metrics.items()
         if value is not None or other
     ]
-    if len(own) > _MAX_METRICS:
-        told.append(f"{len(own) - _MAX_METRICS:,} more metrics in `hpctrain report`")
+    if len(custom) > _MAX_METRICS:
+        parts.append(f"{len(custom) - _MAX_METRICS:,} more metrics in `hpctrain report`")
     if line.get("step_s"):
-        told.append(f"{time_text(line['step_s'])} a step")
+        parts.append(f"{time_text(line['step_s'])} a step")
     if line.get("samples_per_s"):
-        told.append(f"{line['samples_per_s']:,.0f} samples/s")
-    return told
+        parts.append(f"{line['samples_per_s']:,.0f} samples/s")
+    return parts
 
 
-def last_line(record: Path, kind: str, up_to: float = math.inf, *, word: str = "") -> Line | None:
-    """The last line of a kind in the record's last 64 MiB: evaluations can be far apart. Local.
+def last_line(path: Path, kind: str, up_to: float = math.inf, *, word: str = "") -> Line | None:
+    """Return the last line of the given kind in metrics.jsonl, or None if there is none. Local.
+
+    The last 64 MiB are searched, because evaluations can be far apart.
 
     Args:
-        record: The file; it may be missing.
-        kind: Of the line.
-        up_to: Lines of later steps do not count.
-        word: Stands in the line, letter by letter; by default its kind.
+        path: The metrics file, which may be missing.
+        kind: The line's kind, such as "step" or "eval".
+        up_to: Lines of later steps are ignored.
+        word: A substring that the raw line must contain; by default the quoted kind.
     """
     try:
-        for _, raw in newest_first(record, (word or f'"{kind}"').encode(), _SEARCHED_BYTES):
+        for _, raw in newest_first(path, (word or f'"{kind}"').encode(), _SEARCHED_BYTES):
             line = checked(parse(raw))
             if line and line.get("kind") == kind and line.get("step", 0) <= up_to:
                 return line
@@ -296,7 +306,7 @@ def last_line(record: Path, kind: str, up_to: float = math.inf, *, word: str = "
 
 
 def age_text(then_s: float) -> str:
-    """How long ago that was, in words. Local."""
+    """Format the time elapsed since a Unix timestamp, such as "5 min". Local."""
     seconds = max(time.time() - then_s, 0.0)
     for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length:

@@ -1,4 +1,4 @@
-"""Users' text in output that consists of lines or cells."""
+"""Escapes user-provided text for single-line output and for CSV cells."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from hpctrain.errors import printable
 
 _FORMULA = re.compile(r"(^|;)(?=[\s\"]*[=+\-@\uff1d\uff0b\uff0d\uff20])")
-"""Where a spreadsheet sees the start of a formula; in many locales it splits lines at `;`."""
+"""Matches where a spreadsheet would start a formula. In many locales it splits lines at `;`."""
 
 
 def one_line(text: object) -> str:

@@ -1,1 +1,1 @@
-"""Checkpoints: what is copied, written in the background, verified and read back."""
+"""Checkpointing: snapshots in host memory, background writes, verification and restoring."""

@@ -1,4 +1,4 @@
-"""Files that survive a kill or a power cut: written aside, flushed to disk, then renamed."""
+"""Atomic file writes that survive a kill or a power failure: write a temporary, fsync, rename."""
 
 from __future__ import annotations
 
@@ -13,52 +13,52 @@ from pathlib import Path
 log = logging.getLogger(__name__)
 
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
-"""What the operating system says of a full disk, or of a full share of it."""
+"""The errno values for a full disk and for an exceeded quota."""
 _BLOCK_BYTES = 1 << 22
 
 
 OWNER_ONLY = 0o600
-"""Mode of a file that may hold passwords, from the moment it exists."""
+"""The permissions with which a file that may hold passwords is created."""
 
 
 def write_durably(path: Path, data: bytes, mode: int = 0o666) -> None:
-    """Replace `path` by `data` in one step: readers see the old content or the new. Local.
+    """Replace a file's content atomically and fsync it: readers see the old or the new. Local.
 
     Args:
         path: The file.
-        data: All that it holds from then on.
-        mode: Who may read and write it, less the umask.
+        data: Its new content.
+        mode: Its permissions, before the umask is applied.
 
     Raises:
-        OSError: the disk is full, the folder is missing or not writable; the old content stays.
+        OSError: The disk is full, or the folder is missing or unwritable. The old content stays.
     """
-    aside = path.with_name(f"{path.name}.tmp-{os.getpid()}")
+    temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
     try:
-        with open(_made(aside, mode), "wb") as file:
+        with open(_made(temp, mode), "wb") as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        os.replace(aside, path)
+        os.replace(temp, path)
     except OSError:
-        aside.unlink(missing_ok=True)
+        temp.unlink(missing_ok=True)
         raise
     sync_folder(path.parent)
 
 
 def copy_durably(path: Path, size_bytes: int, before: Callable[[], None]) -> None:
-    """Replace `path` by a copy of its first bytes, in one step. Local.
+    """Truncate a file by atomically replacing it with a copy of its first bytes. Local.
 
     Args:
         path: The file.
-        size_bytes: How much of it stays.
-        before: Called when the copy is on disk; where it raises, the old file stays.
+        size_bytes: The number of bytes to keep.
+        before: Called once the copy is on disk. If it raises, the old file stays.
 
     Raises:
-        OSError: as `write_durably`.
+        OSError: The disk is full, or the folder is missing or unwritable.
     """
-    aside = path.with_name(f"{path.name}.tmp-{os.getpid()}")
+    temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
     try:
-        with open(path, "rb") as old, open(_made(aside), "wb") as new:
+        with open(path, "rb") as old, open(_made(temp), "wb") as new:
             left_bytes = size_bytes
             while block := old.read(min(left_bytes, _BLOCK_BYTES)):
                 new.write(block)
@@ -66,35 +66,35 @@ def copy_durably(path: Path, size_bytes: int, before: Callable[[], None]) -> Non
             new.flush()
             os.fsync(new.fileno())
         before()
-        os.replace(aside, path)
+        os.replace(temp, path)
     except BaseException:
-        aside.unlink(missing_ok=True)
+        temp.unlink(missing_ok=True)
         raise
     sync_folder(path.parent)
 
 
 def _made(path: Path, mode: int = 0o666) -> int:
-    """Descriptor of a new file, where nobody else's file or link is written to. Local."""
+    """Create a new file and return its descriptor, never following an existing file or link."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     try:
         return os.open(path, flags, mode)
-    except FileExistsError:  # left by a process of the same number, which was killed
+    except FileExistsError:  # left behind by a killed process with the same pid
         path.unlink()
         return os.open(path, flags, mode)
 
 
 def still_at(path: Path, descriptor: int, before: Callable[[], None] = lambda: None) -> int:
-    """The descriptor that appends to the file at `path`, which `descriptor` did so far. Local.
+    """Return a descriptor that appends to `path`, reopening it if it was replaced. Local.
 
-    A person may remove the file while a run writes it: it is then made again with all it held.
+    If the user removed the file while the run writes it, it is recreated with its full content.
 
     Args:
         path: The file.
-        descriptor: Of a file that was there.
-        before: Called where another one is there now; raises if nothing may be written to it.
+        descriptor: The descriptor used so far. It is closed if a new one is returned.
+        before: Called if another file is now at `path`. Raises if that must not be written to.
 
     Raises:
-        OSError: as `write_durably`.
+        OSError: The disk is full, or the folder is missing or unwritable.
     """
     try:
         if os.path.samestat(os.stat(path), os.fstat(descriptor)):
@@ -102,21 +102,19 @@ def still_at(path: Path, descriptor: int, before: Callable[[], None] = lambda: N
         before()
         log.warning("%s was replaced by another file, to which the run now appends", path)
     except FileNotFoundError:
-        aside = path.with_name(f"{path.name}.tmp-{os.getpid()}")
+        temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
         try:
-            with (
-                open(f"/proc/self/fd/{descriptor}", "rb") as held,
-                open(_made(aside), "wb") as file,
-            ):
-                shutil.copyfileobj(held, file)
-            os.replace(aside, path)
+            source = f"/proc/self/fd/{descriptor}"
+            with open(source, "rb") as old, open(_made(temp), "wb") as new:
+                shutil.copyfileobj(old, new)
+            os.replace(temp, path)
         except OSError:
-            aside.unlink(missing_ok=True)
+            temp.unlink(missing_ok=True)
             raise
-        log.warning("%s was removed while the run writes it; it is there again, complete", path)
-    found = os.open(path, os.O_WRONLY | os.O_APPEND)
+        log.warning("%s was removed while the run writes it; it has been restored in full", path)
+    reopened = os.open(path, os.O_WRONLY | os.O_APPEND)
     os.close(descriptor)
-    return found
+    return reopened
 
 
 def sync_file(path: Path) -> None:
@@ -129,7 +127,7 @@ def sync_file(path: Path) -> None:
 
 
 def sync_folder(path: Path) -> None:
-    """Flush a folder's list of names to the disk. Local."""
+    """Flush a folder's directory entries to the disk, which makes a rename durable. Local."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -142,9 +140,9 @@ def sync_folder(path: Path) -> None:
 
 
 def error_number(error: BaseException) -> int:
-    """The operating system's number of an error, 0 if it has none. Local.
+    """Return the errno of an exception, or 0 if it has none. Local.
 
-    safetensors raises its own exception whose text carries the number.
+    safetensors raises its own exception type, whose message contains the errno.
     """
     if isinstance(error, OSError):
         return error.errno or 0
@@ -153,6 +151,9 @@ def error_number(error: BaseException) -> int:
 
 
 def reason(error: BaseException) -> str:
-    """What went wrong in the operating system's words, e.g. "No space left on device". Local."""
+    """Return an exception's OS message ("No space left on device"), else its type and text.
+
+    Local.
+    """
     number = error_number(error)
     return os.strerror(number) if number else f"{type(error).__name__}: {error}"

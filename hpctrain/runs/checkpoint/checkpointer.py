@@ -1,17 +1,17 @@
-"""Checkpoints written in the background, agreed on without a single message of their own.
+"""Asynchronous checkpointing, coordinated through the training loop's control all-reduce.
 
-The state machine, equal on all ranks because it moves on reduced numbers only:
+The state machine is identical on all ranks, because it moves only on all-reduced values:
 
     idle --save()--> writing --all done--> committing --rank 0 done--> idle   (SaveOutcome ok)
                         |                      |
                         +-- failed on any rank +--> discarding --> idle       (SaveOutcome not ok)
 
-save() copies this rank's tensors to host memory (the stall) and starts a thread that writes its
-files into a temporary folder, unless the copy holds inf or NaN. Committing is rank 0's thread:
-manifest, rename, prune. Discarding is rank 0's thread too: the temporary folder goes, older
-checkpoints were never touched. Threads touch no MPI: `numbers()` says how far this rank is, the
-loop puts that into its control all-reduce (a maximum, any number of steps late) and hands the
-result to `advance()`.
+`save()` copies this rank's tensors to host memory, which stalls training, and starts a thread that
+writes its files to a temporary folder, unless the copy contains inf or NaN. To commit, a thread on
+rank 0 writes the manifest, renames the folder and prunes old checkpoints. To discard, it deletes
+the temporary folder; older checkpoints are untouched. The threads make no MPI calls: the loop adds
+`progress_values()` to its control all-reduce (a maximum, which may arrive any number of steps late)
+and passes the result to `advance()`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 SavePhase = Literal["idle", "writing", "committing", "discarding"]
 
 N_NUMBERS = 3
-"""Length of `Checkpointer.numbers()`."""
+"""The length of the list that `Checkpointer.progress_values()` returns."""
 
 _BY_ITSELF_S = 600.0
 _VISIBLE_WITHIN_S = 60.0
@@ -54,29 +54,31 @@ _NO_ROOM = {os.strerror(number) for number in NO_ROOM}
 
 @dataclass(frozen=True)
 class SaveOutcome:
-    """How a save ended; equal on all ranks but for the times and bytes, which are this rank's."""
+    """The result of writing one checkpoint. Identical on all ranks, except for times and bytes."""
 
     step: int
     ok: bool
     stall_s: float
-    """How long training stood still for the copy to host memory."""
+    """The time for which training was blocked by the copy to host memory."""
     save_s: float
-    """From the copy to the moment all ranks knew that the checkpoint was complete."""
+    """The time from the copy until all ranks knew that the checkpoint was complete."""
     bytes_written: int
     reason: str = ""
-    """Why it failed, e.g. "rank 3: No space left on device"."""
+    """The cause of a failure, such as "rank 3: No space left on device"."""
     diverged: bool = False
-    """Whether it failed because the state holds inf or NaN."""
+    """True if the checkpoint failed because the state contains inf or NaN."""
 
 
 class Checkpointer:
-    """Saves the states of a run's parts; see the module's docstring for the protocol.
+    """Writes checkpoints in background threads, and commits each once all ranks have finished.
+
+    The module's docstring describes the protocol.
 
     Args:
-        folder: the `checkpoints` folder of the run.
-        attempt: of the run folder, equal on all ranks.
-        saved_step: the step just resumed from (already on disk), None for a fresh run.
-        refused: names of the checkpoints that `manifest.latest` passed over (rank 0).
+        folder: The run's `checkpoints` folder.
+        attempt: The run's attempt number, identical on all ranks.
+        saved_step: The step that the run resumed from (already on disk), or None for a new run.
+        refused: The names of the checkpoints that `manifest.find_latest` rejected (rank 0).
     """
 
     def __init__(
@@ -98,17 +100,18 @@ class Checkpointer:
         self.attempt = attempt
         self.phase: SavePhase = "idle"
         self.saved_step = saved_step
-        """Step of the newest checkpoint known to be good."""
+        """The step of the newest checkpoint that is known to be valid."""
         self.save_s = 0.0
-        """Longest save so far, from copy to commit, for the deadline's budget; 0 before any."""
+        """The longest time from copy to commit so far, or 0. Used to stop before a time limit."""
         self.last: SaveOutcome | None = None
         self.before_change: Callable[[], None] = lambda: None
-        """Called on rank 0 before checkpoints appear or go; raises if they must not. An OSError
-        keeps none from going: what found no room may find it then."""
+        """Called on rank 0 before a checkpoint is published or deleted; raises to prevent that. An
+        OSError does not prevent a deletion, which may free the space that was missing.
+        """
         self.finite_check: FiniteCheck | None = None
-        """Keeps a state with inf or NaN from being saved."""
+        """Prevents a state with inf or NaN from being saved."""
         self.may_recover = False
-        """Whether training continues after such a state, as when a leader restores a replica."""
+        """True if training continues after inf or NaN, as when a leader restores a replica."""
         self._diverged = False
         self._diverged_key: str | None = None
         self._refused = frozenset(refused)
@@ -124,42 +127,48 @@ class Checkpointer:
         self._wanted = 0.0
         self._failure = ""
         self._last_saves = 0
-        """Those made since the run's last step."""
+        """The number of checkpoints attempted since the run's last step."""
         self._step = 0
         self._started_s = 0.0
         self._stall_s = 0.0
         self._bytes = 0
 
     def reserve(self, parts: dict[str, State]) -> None:
-        """Allocate the host memory for `parts` now, or the first save stalls longer. Local."""
+        """Allocate the snapshot's host memory now, so the first checkpoint stalls less. Local."""
         self._host.take(0, parts)
 
     def numbers(self) -> list[float]:
-        """This rank's progress, N_NUMBERS float64 to be max-reduced over the ranks. Local."""
+        """Return this rank's checkpoint progress as floats for a max all-reduce. Local.
+
+        The last value is rank 0's request for a checkpoint when the time interval has passed.
+        """
         due = self.rank == 0 and self._clock() - self._last_save_s >= self._every_s
         return [*self._jobs.numbers(), float(self._saves + 1) if due else 0.0]
 
     def advance(self, reduced: Sequence[float]) -> SaveOutcome | None:
-        """Move on by the reduced numbers. Local; the same result on all ranks in the same step.
+        """Advance the checkpoint state machine with the all-reduced `progress_values`. Local.
+
+        All ranks get the same result in the same step.
 
         Returns:
-            How a save ended, in the step in which all ranks learn it; else None.
+            The outcome of a checkpoint, in the step in which all ranks learn it; else None.
 
         Raises:
-            WriteError: on all ranks alike, when a save failed and `on_error` is "stop".
-            NonFinite: on all ranks alike, when the state held inf or NaN.
+            WriteError: On all ranks, if a checkpoint failed and `on_error` is "stop".
+            NonFinite: On all ranks, if the state contained inf or NaN.
         """
         outcome = self._advance(reduced)
         if outcome and not outcome.ok:
-            ends = not self.may_recover if outcome.diverged else self.config.on_error == "stop"
-            if ends:
+            is_fatal = not self.may_recover if outcome.diverged else self.config.on_error == "stop"
+            if is_fatal:
                 raise self._error(outcome)
         return outcome
 
     def due(self, step: int) -> bool:
-        """Whether to save after `step`. Local; the same on all ranks. Ask once per step.
+        """Return True if a checkpoint is due after `step`. Local; identical on all ranks.
 
-        A save that comes due while the previous one is under way is made as soon as that has ended.
+        Call it once per step. A checkpoint that falls due while the previous one is being written
+        is postponed until that one has finished.
         """
         if self._by_step.due(step) or self._wanted == self._saves + 1:
             if self.phase != "idle" and not self._overdue:
@@ -170,12 +179,13 @@ class Checkpointer:
     def save(
         self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
     ) -> float:
-        """Copy `parts` and start writing; returns the stall in seconds. Local, on all ranks alike.
+        """Copy the components' states to host memory and start writing them to disk. Local.
 
-        The arguments are those of `SnapshotMemory.take`.
+        All ranks must call it in the same step. The arguments are those of
+        `SnapshotMemory.take_snapshot`. Returns the seconds for which training was blocked.
 
         Raises:
-            ValueError: a tensor or counter that cannot be stored (a defect of its component).
+            ValueError: A tensor or counter cannot be stored, which is a bug in its component.
         """
         assert self.phase == "idle", f"save at step {step} while {self.phase} step {self._step}"
         self._started_s = self._clock()
@@ -190,10 +200,12 @@ class Checkpointer:
         return self._stall_s
 
     def drain(self, reduce_max: Callable[[np.ndarray], None]) -> SaveOutcome | None:
-        """Collective. Wait for the save under way, if any; its outcome. Never raises for a failure.
+        """Wait for the checkpoint in progress, if any, and return its outcome. Collective.
+
+        A failed checkpoint is returned, not raised.
 
         Args:
-            reduce_max: in-place blocking maximum over the ranks of a float64 vector.
+            reduce_max: A blocking in-place max all-reduce of a float64 vector.
         """
         outcome = None
         while self.phase != "idle":
@@ -204,35 +216,35 @@ class Checkpointer:
         return outcome
 
     def due_at_end(self, step: int, *, stopped: bool, moved: bool = False) -> bool:
-        """Whether a run that ends after `step` has to save. Local; the same on all ranks.
+        """Return True if a run that ends after `step` needs a final checkpoint. Local.
 
-        It does if it was `stopped` early, if `at_end` is set, if the save before failed, or if one
-        still waits for its turn. Ask again after the save: one that found no room is made once
-        more, and the checkpoints that it replaces have gone before it. With `moved` something has
-        changed since the last save that no step counts.
+        It does if it `stopped` early, if `at_end` is set, if the previous checkpoint failed, or if
+        one is still postponed. Call it again afterwards: a checkpoint that hit a full disk is
+        retried once, after those that it replaces have been deleted. `moved` means that the state
+        has changed since the last checkpoint without a step. The result is identical on all ranks.
         """
         if moved:
             self._last_saves = 1
             return True
         missing = self._overdue or (self.last is not None and not self.last.ok)
-        wanted = (stopped or self.config.at_end or missing) and self.saved_step != step
-        due = wanted and self._last_saves < (2 if self._lacks_room else 1)
+        is_needed = (stopped or self.config.at_end or missing) and self.saved_step != step
+        due = is_needed and self._last_saves < (2 if self._lacks_room else 1)
         self._last_saves += due
         return due
 
     def require_last(self) -> None:
-        """Refuse to end a run whose last save failed, whatever `on_error` says. Local.
+        """Raise an error if the run's last checkpoint failed, regardless of `on_error`. Local.
 
         Raises:
-            WriteError: on all ranks alike; names the step that is good on disk.
-            NonFinite: likewise, if the state held inf or NaN.
+            WriteError: On all ranks. The message names the newest valid checkpoint.
+            NonFinite: On all ranks, if the state contained inf or NaN.
         """
         if self.last is not None and not self.last.ok:
             raise self._error(self.last)
 
     @property
     def on_disk(self) -> str:
-        """What a run could continue from, in words."""
+        """A sentence for error messages that names the newest valid checkpoint, if there is one."""
         if self.saved_step is None:
             return "No checkpoint is on disk"
         return f"The checkpoint of step {self.saved_step} is good on disk"
@@ -283,16 +295,17 @@ class Checkpointer:
         write_files(snapshot, self._temporary)
 
     def _commit(self) -> None:
+        """Check all ranks' files, write the manifest, publish the checkpoint and prune. Rank 0."""
         files: dict[str, Any] = {}
         for rank in range(self.size):
             path = self._temporary / f"{manifest.rank_name(rank)}.json"
             _wait_until_visible(path)
             files |= json.loads(path.read_bytes())["files"]
             files[path.name] = manifest.fingerprint(path)
-        for name, stated in files.items():
-            found_bytes = (self._temporary / name).stat().st_size
-            if found_bytes != stated["bytes"]:
-                raise OSError(f"{name} has {found_bytes} bytes; {stated['bytes']} were written")
+        for name, expected in files.items():
+            size_bytes = (self._temporary / name).stat().st_size
+            if size_bytes != expected["bytes"]:
+                raise OSError(f"{name} has {size_bytes} bytes; {expected['bytes']} were written")
         manifest.write_manifest(self._temporary, self._step, self.size, files)
         self.before_change()
         manifest.publish(self._temporary, self._step, self.attempt)
@@ -330,7 +343,7 @@ class Checkpointer:
 
 
 def _wait_until_visible(path: Path) -> None:
-    # Another node's file is on disk before its rank says so, but NFS may show it seconds later.
-    until = time.monotonic() + _VISIBLE_WITHIN_S
-    while not path.exists() and time.monotonic() < until:
+    # A rank's file is on disk before it reports success, but NFS may show it here seconds later.
+    deadline = time.monotonic() + _VISIBLE_WITHIN_S
+    while not path.exists() and time.monotonic() < deadline:
         time.sleep(0.2)

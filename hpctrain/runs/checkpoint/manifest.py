@@ -1,18 +1,18 @@
-"""Checkpoint folders as files: names, manifest, verification, choice of the newest good one.
+"""Checkpoint folders on disk: naming, manifest, verification, and finding the newest valid one.
 
-    checkpoints/step-00000100/            complete: only ever appears by a rename
+    checkpoints/step-00000100/            a complete checkpoint; only ever created by a rename
         replicated.safetensors            tensors equal on all ranks, written by rank 0
-        rank-00002.safetensors            rank 2's own tensors (absent when it has none)
-        rank-00002.json                   rank 2's tensor table, sizes and hashes of its files
-        state.json                        step, number of ranks, counters, tensor table
+        rank-00002.safetensors            rank 2's local tensors (absent if it has none)
+        rank-00002.json                   rank 2's tensor index, and sizes and hashes of its files
+        state.json                        step, world size, counters, tensor index
         manifest.json                     written last: size and sha256 of every file above
     checkpoints/step-00000200.tmp-3/      being written by attempt 3, or left over from a dead one
-    checkpoints/step-00000100.old-3/      being replaced by attempt 3 (counts if alone)
+    checkpoints/step-00000100.old-3/      being replaced by attempt 3 (valid if there is no newer)
     checkpoints/step-00000050.del-3/      being deleted by attempt 3
 
-A checkpoint is judged by this module before anything of it is used: every file of the format
-(safetensors and JSON) must be in the manifest, with the right size and sha256. Files of other
-programs are never opened, and nothing in hpctrain unpickles. Needs neither torch nor MPI.
+This module verifies a checkpoint before any of it is used: every file of the format (safetensors
+and JSON) must be in the manifest with the right size and sha256. Other programs' files are never
+opened, and hpctrain never unpickles. Imports no torch or MPI.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import json
 import logging
 import re
 import shutil
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -36,13 +37,15 @@ log = logging.getLogger(__name__)
 
 FORMAT = "hpctrain-checkpoint"
 VERSION = 1
-"""Of all files of a checkpoint; what it says is looked at before anything else is checked."""
+"""The format version of all files of a checkpoint. It is checked before anything else."""
 LAID_OUT = 2
-"""Of `state.json` alone, where weights lie channels-last in flat vectors (`state.CHANNELS_LAST`):
-a reader of version 1 would take those vectors for others."""
+"""The version of state.json if flat vectors hold weights channels-last (`state.CHANNELS_LAST`). A
+reader of version 1 would misinterpret those vectors.
+"""
 EXTENDED = 3
-"""Of `state.json` alone, where a part has extra state or differs between ranks (`state.EXTRA`,
-`state.PER_RANK`): a reader of version 2 would drop these."""
+"""The version of state.json if a component has extra state or differs between ranks (`state.EXTRA`,
+`state.PER_RANK`). A reader of version 2 would drop that state.
+"""
 MANIFEST = "manifest.json"
 STATE = "state.json"
 REPLICATED = "replicated.safetensors"
@@ -55,7 +58,7 @@ _CHUNK_BYTES = 1 << 22
 
 @dataclass(frozen=True)
 class Refusal:
-    """A checkpoint that is not used, and why."""
+    """The name of a checkpoint that failed verification, and the reason."""
 
     name: str
     reason: str
@@ -63,37 +66,40 @@ class Refusal:
 
 @dataclass(frozen=True)
 class VerifiedCheckpoint:
-    """A verified checkpoint; `refused` are the newer ones that were passed over."""
+    """A checkpoint whose files match its manifest, with the newer ones that failed verification."""
 
     path: Path
     step: int
     size: int
-    """Number of ranks that wrote it."""
+    """The world size at which the checkpoint was written."""
     refused: tuple[Refusal, ...] = ()
 
 
 def folder_name(step: int) -> str:
-    """Name of the complete checkpoint of `step`. Local."""
+    """Return the folder name of the checkpoint of `step`, such as "step-00000100". Local."""
     return f"step-{step:08d}"
 
 
 def rank_name(rank: int) -> str:
-    """Stem of the files of one rank. Local."""
+    """Return the stem of one rank's checkpoint file names, such as "rank-00002". Local."""
     return f"rank-{rank:05d}"
 
 
 def checkpoints(folder: Path) -> list[Path]:
-    """The complete checkpoints, newest first, not verified; [] if there is no folder. Local."""
+    """List the complete checkpoints in a folder, newest first, without verifying them. Local.
+
+    Returns an empty list if the folder does not exist.
+    """
     if not folder.is_dir():
         return []
-    named = [(path, _COMPLETE.fullmatch(path.name)) for path in folder.iterdir()]
+    matches = [(path, _COMPLETE.fullmatch(path.name)) for path in folder.iterdir()]
     # Of two of the same step the one without ".old" comes first: it is the newer.
-    order = [(int(match[1]), match[2] is None, path) for path, match in named if match]
+    order = [(int(match[1]), match[2] is None, path) for path, match in matches if match]
     return [path for _, _, path in sorted(order, reverse=True)]
 
 
 def fingerprint(path: Path) -> dict[str, Any]:
-    """`{"bytes": size, "sha256": hex digest}` of a file. Local."""
+    """Return a file's size and hash as `{"bytes": size, "sha256": hex digest}`. Local."""
     digest = hashlib.sha256()
     size_bytes = 0
     with open(path, "rb", buffering=0) as file:
@@ -104,134 +110,142 @@ def fingerprint(path: Path) -> dict[str, Any]:
 
 
 def write_manifest(folder: Path, step: int, size: int, files: dict[str, Any]) -> None:
-    """Write the manifest, durably. Local. Raises OSError."""
+    """Write manifest.json, with the size and hash of every checkpoint file, atomically. Local.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     body = {"format": FORMAT, "version": VERSION, "step": step, "size": size, "files": files}
     text = json.dumps({**body, "sha256": _own_sha256(body)}, indent=1)
     write_durably(folder / MANIFEST, text.encode())
 
 
 def verify(folder: Path) -> VerifiedCheckpoint:
-    """Check a checkpoint folder file by file. Local; reads everything once.
+    """Check every file of a checkpoint against the sizes and hashes in its manifest. Local.
+
+    Every file is read once.
 
     Raises:
-        DataError: names the first file that is missing, truncated, changed or unlisted.
-        NewerFormat: a newer hpctrain wrote it.
+        DataError: A file is missing, truncated, changed or unlisted. The message names the first.
+        NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    manifest = _read_manifest(folder / MANIFEST)
+    file = folder / MANIFEST
+    manifest = _read_manifest(file)
     files: dict[str, Any] = manifest["files"]
     needed = {STATE, *(f"{rank_name(rank)}.json" for rank in range(manifest["size"]))}
     needed |= {path.name for path in folder.iterdir() if _MEMBER.fullmatch(path.name)}
     with told(f"checking {folder}"):
         for name in sorted(needed | set(files)):
             if not _MEMBER.fullmatch(name):
-                raise DataError(
-                    f"{folder / MANIFEST}: lists {name!r}, which is no part of the format"
-                )
+                raise DataError(f"{file}: lists {name!r}, which is not part of the format")
             if name not in files:
-                raise DataError(f"{folder / MANIFEST}: does not list {name}")
+                raise DataError(f"{file}: does not list {name}")
             _check_file(folder / name, files[name])
     return VerifiedCheckpoint(folder, manifest["step"], manifest["size"])
 
 
 def latest(folder: Path) -> VerifiedCheckpoint | None:
-    """The newest good checkpoint, or None if there is none at all. Local (rank 0 only).
+    """Return the newest valid checkpoint, or None if the folder has no checkpoints. Local, rank 0.
 
-    A bad one is reported with file and reason, and the next older is tried.
+    A damaged checkpoint is logged with its file and reason, and the next older one is tried.
 
     Raises:
-        DataError: there are checkpoints, and every one is bad; lists them.
-        NewerFormat: a newer hpctrain wrote the newest one that is not bad.
+        DataError: There are checkpoints, but all are damaged. The message lists them.
+        NewerFormatError: A newer hpctrain wrote the newest undamaged checkpoint.
     """
-    refused: list[Refusal] = []
+    rejected: list[Refusal] = []
     for path in checkpoints(folder):
         try:
-            found = verify(path)
+            valid = verify(path)
         except DataError as error:
-            refused.append(Refusal(path.name, str(error)))
+            rejected.append(Refusal(path.name, str(error)))
         except OSError as error:
-            refused.append(Refusal(path.name, f"{error.filename or path}: {reason(error)}"))
+            rejected.append(Refusal(path.name, f"{error.filename or path}: {reason(error)}"))
         else:
-            return VerifiedCheckpoint(found.path, found.step, found.size, tuple(refused))
-        log.warning("checkpoint %s is not used: %s", path.name, refused[-1].reason)
-    if refused:
-        listing = "\n".join(f"  {entry.name}: {entry.reason}" for entry in refused)
+            return VerifiedCheckpoint(valid.path, valid.step, valid.size, tuple(rejected))
+        log.warning("checkpoint %s is not used: %s", path.name, rejected[-1].reason)
+    if rejected:
+        listing = "\n".join(f"  {entry.name}: {entry.reason}" for entry in rejected)
         raise DataError(
-            f"{folder}: none of its {len(refused)} checkpoints can be used:\n{listing}\n"
-            "Restore one of them, or start anew in another folder (--resume never --out DIR)."
+            f"{folder}: none of its {len(rejected)} checkpoints can be used:\n{listing}\n"
+            "Restore one of them, or start a new run in another folder (--resume never --out DIR)."
         )
     return None
 
 
 def named(path: Path) -> VerifiedCheckpoint:
-    """The checkpoint that a person points at: a step's folder, or a run's newest. Local.
+    """Return the verified checkpoint at a user-given path: a step's folder, or a run's newest.
+
+    Local.
 
     Raises:
-        UsageError: the path holds no checkpoint.
-        DataError: what is there cannot be used.
+        UsageError: The path holds no checkpoint.
+        DataError: The checkpoint is damaged.
     """
     if path.is_dir() and (_COMPLETE.fullmatch(path.name) or (path / MANIFEST).is_file()):
         return verify(path)
     for folder in (path / "checkpoints", path):
-        found = latest(folder)
-        if found is not None:
-            return found
-    what = "holds no checkpoint" if path.is_dir() else "is no folder"
+        if checkpoint := latest(folder):
+            return checkpoint
+    problem = "holds no checkpoint" if path.is_dir() else "is no folder"
     raise UsageError(
-        f"{path} {what}; give a run folder, whose newest checkpoint is taken, or a checkpoint, "
+        f"{path} {problem}; give a run folder, whose newest checkpoint is taken, or a checkpoint, "
         f"such as {Path('runs') / 'a' / 'checkpoints' / folder_name(100)}; {nearby(path)}"
     )
 
 
-def clean(folder: Path) -> list[str]:
-    """Remove what dead attempts left half written or half deleted; its names. Local (rank 0 only).
+def clean(folder: Path) -> None:
+    """Delete the half-written and half-deleted checkpoints of dead attempts. Local, rank 0.
 
-    Only when no rank of this run is writing and no other process uses the folder.
+    Call it only while no rank of this run is writing and no other process uses the folder.
     """
-    removed = []
     for path in sorted(folder.iterdir()) if folder.is_dir() else []:
         match = _COMPLETE.fullmatch(path.name)
         replaced = match and match[2] and (folder / folder_name(int(match[1]))).exists()
         if _LEFTOVER.fullmatch(path.name) or replaced:
             shutil.rmtree(path, ignore_errors=True)
-            removed.append(path.name)
-    return removed
 
 
-def publish(temporary: Path, step: int, attempt: int) -> Path:
-    """Give a complete temporary folder its final name, durably. Local (rank 0). Raises OSError.
+def publish(temporary: Path, step: int, attempt: int) -> None:
+    """Rename a complete temporary checkpoint folder to its final name, durably. Local, rank 0.
 
-    An older checkpoint of the same step (one that was refused, say) is replaced.
+    An older checkpoint of the same step, such as a rejected one, is replaced.
+
+    Raises:
+        OSError: The rename or the fsync fails.
     """
     sync_folder(temporary)
     final = temporary.with_name(folder_name(step))
     if final.exists():
-        aside = final.with_name(f"{final.name}.old-{attempt}")
-        final.rename(aside)
+        old = final.with_name(f"{final.name}.old-{attempt}")
+        final.rename(old)
         temporary.rename(final)
-        _delete(aside, attempt)
+        _delete(old, attempt)
     else:
         temporary.rename(final)
     sync_folder(final.parent)
-    return final
 
 
-def prune(folder: Path, keep: int, attempt: int, refused: frozenset[str] = frozenset()) -> None:
-    """Delete all but the newest `keep` checkpoints. Local (rank 0). Raises OSError.
+def prune(folder: Path, keep: int, attempt: int, rejected: Collection[str] = ()) -> None:
+    """Delete all but the newest `keep` checkpoints. Local, rank 0.
 
-    Those in `refused` neither count nor go: a person may want to look at them.
+    Those in `rejected` are neither counted nor deleted, since the user may want to inspect them.
+
+    Raises:
+        OSError: A checkpoint cannot be deleted.
     """
-    good = [path for path in checkpoints(folder) if path.name not in refused]
-    for path in good[max(keep, 1) :]:
+    valid = [path for path in checkpoints(folder) if path.name not in rejected]
+    for path in valid[max(keep, 1) :]:
         _delete(path, attempt)
 
 
 def _delete(path: Path, attempt: int) -> None:
     # Renamed first: a kill half-way through must not leave a checkpoint that looks damaged.
     step = path.name.split(".")[0]
-    doomed = path.with_name(f"{step}.del-{attempt}")
-    shutil.rmtree(doomed, ignore_errors=True)
-    path.rename(doomed)
-    shutil.rmtree(doomed)
+    trash = path.with_name(f"{step}.del-{attempt}")
+    shutil.rmtree(trash, ignore_errors=True)
+    path.rename(trash)
+    shutil.rmtree(trash)
 
 
 def _own_sha256(body: dict[str, Any]) -> str:
@@ -254,11 +268,11 @@ def _read_manifest(path: Path) -> dict[str, Any]:
     return dict(manifest)
 
 
-def _check_file(path: Path, stated: dict[str, Any]) -> None:
+def _check_file(path: Path, expected: dict[str, Any]) -> None:
     if path.is_symlink() or not path.is_file():
         raise DataError(f"{path}: is missing or not a plain file")
     size_bytes = path.stat().st_size
-    if size_bytes != stated["bytes"]:
-        raise DataError(f"{path}: has {size_bytes} bytes; the manifest says {stated['bytes']}")
-    if fingerprint(path)["sha256"] != stated["sha256"]:
+    if size_bytes != expected["bytes"]:
+        raise DataError(f"{path}: has {size_bytes} bytes; the manifest says {expected['bytes']}")
+    if fingerprint(path)["sha256"] != expected["sha256"]:
         raise DataError(f"{path}: is damaged (its sha256 does not match the manifest)")

@@ -14,15 +14,15 @@ _CHECKED_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 class FiniteCheck:
-    """Checks the tensors of models and optimizers. Every method is local.
+    """Finds unintended inf or NaN in model and optimizer tensors. Every method is local.
 
     Some values are not finite on purpose. Buffers, such as attention masks, may hold inf at any
     time, except for the running variance of a normalization layer. Any tensor may keep the inf that
     it was created with, and a buffer also the NaN.
 
     Args:
-        initial: The state before training and before a checkpoint is restored, by part.
-        parts: The names of the parts that are checked.
+        initial: The state before training and before a checkpoint is restored, by component.
+        parts: The names of the components that are checked.
     """
 
     def __init__(self, initial: Mapping[str, State], parts: Collection[str]) -> None:
@@ -34,13 +34,13 @@ class FiniteCheck:
         }
 
     def first_diverged(self, tensors: Mapping[str, Tensor]) -> str | None:
-        """Return the key ("part/name") of the first tensor that has diverged, or None."""
+        """Return the key ("part/name") of the first tensor with unintended inf or NaN, or None."""
         for key, tensor in tensors.items():
             part, _, name = key.partition("/")
-            if part not in self._parts or not (found := _non_finite(tensor)):
+            if part not in self._parts or not (kind := _non_finite(tensor)):
                 continue
             initial, is_buffer = self._initial.get(key), name.startswith("buffer.")
-            if found == "nan":
+            if kind == "nan":
                 intended = is_buffer and initial == "nan"
             else:
                 intended = bool(initial) or (is_buffer and not name.endswith("running_var"))
@@ -50,7 +50,10 @@ class FiniteCheck:
 
 
 def _non_finite(tensor: Tensor) -> str:
-    """Return "nan" if there is any, else "inf" if there is any, else "". One pass, no copy."""
+    """Return "nan" if the tensor contains NaN, else "inf" if it contains inf, else "".
+
+    It takes one pass over the tensor and makes no copy.
+    """
     tensor = tensor.detach()
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor.resolve_conj())

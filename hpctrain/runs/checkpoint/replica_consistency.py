@@ -1,8 +1,8 @@
-"""Compares the ranks' states at a save, so that only what is equal on all ranks is stored once.
+"""Compares the ranks' states at a checkpoint, so that only identical tensors are stored once.
 
 Rank 0's tensors are stored as replicated. Every other rank adds those that differ from them as
-"own.NAME". If its counters or the names of its tensors differ too, it adds them as JSON in
-"own.layout". `restore.py` puts both in their place.
+"own.NAME". If its counters or tensor names differ too, it adds them as JSON in "own.layout".
+`restore.py` applies both on resume.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from hpctrain.transport.communicator import Communicator
 
 @dataclass(frozen=True)
 class Expectation:
-    """What the differences between ranks mean in one part of a checkpoint.
+    """Specifies which tensors of a checkpoint component must be identical on all ranks.
 
     Attributes:
-        equal: The names of the tensors that must be equal. A difference is reported.
-        sharded: Whether other parameters or optimizer state that differ are each rank's share of
-            the training. They then fit no other world size.
+        equal: The names of the tensors that must be identical. A difference is reported.
+        sharded: True if other parameters or optimizer state that differ are each rank's shard.
+            They then cannot be loaded at another world size.
     """
 
     equal: Collection[str] = ()
@@ -36,15 +36,16 @@ class Expectation:
 
 
 class Comparison:
-    """One comparison. Create it before the snapshot is copied, and call `finish` afterwards.
+    """Compares checksums of the replicated tensors across ranks, for one checkpoint.
 
-    Checksums of host memory are computed by a thread in between, beside the copy.
+    Create it before the snapshot is copied, and call `finish` afterwards. Meanwhile, a thread
+    computes the checksums of the tensors in host memory.
 
     Args:
-        comm: The ranks.
-        parts: The states that are being saved.
-        expected: The parts to compare.
-        report: Takes a message, on all ranks, if tensors differ that must be equal.
+        comm: The world communicator.
+        parts: The states that are being saved, by component.
+        expected: The components to compare.
+        report: Called with a message, on all ranks, if tensors differ that must be identical.
     """
 
     def __init__(
@@ -62,7 +63,10 @@ class Comparison:
             self._thread.start()
 
     def finish(self) -> dict[str, State]:
-        """Return what this rank adds to each part. Collective."""
+        """Compare checksums with rank 0's; return this rank's differing state to save.
+
+        Collective.
+        """
         if self._thread.is_alive():
             until(ended(self._thread), "computing the checksums of a checkpoint")
         if not self._is_summed:  # without a thread, or to raise its error here
@@ -70,26 +74,31 @@ class Comparison:
         self._sum(on_host=False)
         counters = {part: json.dumps(self._parts[part].counters) for part in self._expected}
         root_sums, root_counters = self._comm.broadcast_json([self._sums, counters])
-        added: dict[str, State] = {}
+        additions: dict[str, State] = {}
         differing: dict[str, list[str]] = {}
         for part, sums in self._sums.items():
             state = self._parts[part]
             names = [name for name, value in sums.items() if value != root_sums[part].get(name)]
-            own = {f"{OWN}.{name}": state.tensors[name].tensor for name in names}
+            local = {f"{OWN}.{name}": state.tensors[name].tensor for name in names}
             if sums.keys() != root_sums[part].keys() or counters[part] != root_counters[part]:
                 layout = json.dumps({"counters": state.counters, "tensors": list(sums)}).encode()
-                own[OWN_LAYOUT] = torch.frombuffer(bytearray(layout), dtype=torch.uint8)
-            added[part] = State({name: Placed(t, "per_rank", "reset") for name, t in own.items()})
-            if own:
+                local[OWN_LAYOUT] = torch.frombuffer(bytearray(layout), dtype=torch.uint8)
+            additions[part] = State(
+                {name: Placed(t, "per_rank", "reset") for name, t in local.items()}
+            )
+            if local:
                 differing[part] = [*names, *sorted(root_sums[part].keys() - sums.keys())]
         by_rank = self._comm.allgather_json(differing)
         for part in self._expected:
-            if ranks := {rank: one[part] for rank, one in enumerate(by_rank) if part in one}:
-                added[part].counters[PER_RANK] = self._judge(part, ranks)
-        return added
+            if ranks := {rank: d[part] for rank, d in enumerate(by_rank) if part in d}:
+                additions[part].counters[PER_RANK] = self._judge(part, ranks)
+        return additions
 
     def _judge(self, part: str, differing: Mapping[int, list[str]]) -> str:
-        """Report what must be equal; return the first sharded tensor that differs, or ""."""
+        """Report tensors that must be identical but differ. Collective.
+
+        Returns the name of the first differing tensor that is a shard, or "".
+        """
         expected = self._expected[part]
         equal = set(expected.equal)
         wrong = {rank: [n for n in names if n in equal] for rank, names in differing.items()}
@@ -97,18 +106,21 @@ class Comparison:
             name = next(iter(wrong.values()))[0]
             self._report(f"{self._suspects(part, name)} ({name.removeprefix('param.')})")
         others = (name for names in differing.values() for name in names if name not in equal)
-        shares = (name for name in others if not name.startswith(("buffer.", f"{EXTRA}.")))
-        return next(shares, "") if expected.sharded else ""
+        shards = (name for name in others if not name.startswith(("buffer.", f"{EXTRA}.")))
+        return next(shards, "") if expected.sharded else ""
 
     def _suspects(self, part: str, name: str) -> str:
-        """Name the ranks outside the largest group that agrees on a tensor. Collective."""
+        """Name the ranks whose checksum of a tensor differs from the most common one.
+
+        Collective.
+        """
         sums = self._comm.allgather_json(self._sums[part].get(name))
-        usual, hosts = max(sums, key=sums.count), self._comm.topology.hosts
-        ranks = [f"rank {r} ({hosts[r]})" for r, value in enumerate(sums) if value != usual]
-        more = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
+        majority, hosts = max(sums, key=sums.count), self._comm.topology.hosts
+        ranks = [f"rank {r} ({hosts[r]})" for r, value in enumerate(sums) if value != majority]
+        suffix = f" and {len(ranks) - 4} more" if len(ranks) > 4 else ""
         return (
-            f"the parameters of {', '.join(ranks[:4])}{more} differ from those of rank "
-            f"{sums.index(usual)}"
+            f"the parameters of {', '.join(ranks[:4])}{suffix} differ from those of rank "
+            f"{sums.index(majority)}"
         )
 
     def _sum_on_host(self) -> None:

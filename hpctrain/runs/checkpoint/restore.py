@@ -1,4 +1,4 @@
-"""From a verified checkpoint back to states, at the same or at another number of ranks."""
+"""Loads component states from a verified checkpoint, resharding them if the world size changed."""
 
 from __future__ import annotations
 
@@ -36,56 +36,61 @@ def load(
     folder: Path,
     rank: int,
     size: int,
-    own: dict[str, State] | None = None,
+    initial: dict[str, State] | None = None,
     lazy: Collection[str] = (),
 ) -> dict[str, State]:
-    """The states of all parts for `rank` of `size` ranks. Local: every rank reads for itself.
+    """Load the state of every component for `rank` of `size` ranks. Local: each rank reads files.
 
-    `own` are the parts as they start afresh: which pieces of flat vectors this rank has now, and in
-    the counters of "replicas" which ranks hold equal parameters.
+    At the world size that wrote the checkpoint, every tensor is restored bitwise identical. At
+    another one, each tensor follows its resize rule (hpctrain/state.py). Sums and means over the
+    old ranks are taken in rank order, for floats in float64 and rounded once. Tensors are returned
+    in new host memory that is not tied to the files.
 
-    `folder` is a checkpoint that rank 0 has verified (`manifest.latest`). At the number of ranks
-    that wrote it every tensor comes back bitwise equal; at another number, by its resize rule
-    (hpctrain/state.py). Sums and means over old ranks are taken in rank order, floats in float64
-    and rounded once. Tensors are fresh host memory, in no way tied to the files. Those of the parts
-    in `lazy` are read only when they are used (`files.Stored`).
+    Args:
+        folder: A checkpoint that rank 0 has verified (`manifest.find_latest`).
+        rank: This rank.
+        size: The current world size.
+        initial: The components' states before the resume. They give the pieces of flat vectors that
+            this rank holds now and, in the counters of "replicas", which ranks form a replica.
+        lazy: The components whose tensors are read only when they are used (`LazyTensor`).
 
     Raises:
-        DataError: the old ranks' tensors do not fit together; names the tensor.
-        ConfigError: it holds less than this hpctrain needs, or more than it knows, or state that is
-            sharded over another number of ranks.
-        NewerFormat: a newer hpctrain wrote it.
+        DataError: The old ranks' tensors are inconsistent. The message names the tensor.
+        ConfigError: The checkpoint lacks a component of this run, has an unknown one, or holds
+            state that is sharded over another number of ranks.
+        NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
     state, files = read_json(folder / STATE), Files(folder, lazy)
-    same = size == state["size"]
-    parts = {part: _replicated(files, part, c, same) for part, c in state["parts"].items()}
-    if not same:
+    same_size = size == state["size"]
+    parts = {part: _replicated(files, part, c, same_size) for part, c in state["parts"].items()}
+    if not same_size:
         _require_resizable(folder, parts, state["size"], size)
-    own = own or {}
-    if missing := sorted(own.keys() - parts.keys()):
+    initial = initial or {}
+    if missing := sorted(initial.keys() - parts.keys()):
         raise ConfigError(
             f"{folder}: holds no state of {', '.join(missing)}: the run had none then, or an "
             "earlier hpctrain wrote it. Continue with what it was written with, or start "
             "a new run"
         )
-    if own and (unknown := sorted(parts.keys() - own.keys())):
+    if initial and (unknown := sorted(parts.keys() - initial.keys())):
         raise ConfigError(
             f"{folder}: holds a state of {', '.join(unknown)}, which this run does not have: "
             "continue with the configuration that it was written with, or with a newer hpctrain"
         )
-    before, now = (held.get("replicas", State()).counters for held in (parts, own))
-    if size != state["size"]:
-        found = _resized(files, state["size"], rank, size)
+    old, new = (s.get("replicas", State()).counters for s in (parts, initial))
+    if same_size:
+        tensors = _same_size(files, rank, size, same_replicas=new == old)
     else:
-        found = _same_size(files, rank, size, same_replicas=now == before)
-    found |= _repieced(files, state["size"], rank, own, _count(now) / _count(before))
-    for key, placed in found.items():
+        tensors = _resized(files, state["size"], rank, size)
+    tensors |= _repieced(files, state["size"], rank, initial, _count(new) / _count(old))
+    for key, placed in tensors.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
     return {part: _with_plain_names(_with_own(state)) for part, state in parts.items()}
 
 
 def _require_resizable(folder: Path, parts: Mapping[str, State], before: int, now: int) -> None:
+    """Raise `ConfigError` if a component's per-rank state cannot move to another world size."""
     for part, state in parts.items():
         if name := state.counters.get(PER_RANK):
             raise ConfigError(
@@ -97,24 +102,27 @@ def _require_resizable(folder: Path, parts: Mapping[str, State], before: int, no
 
 
 def _with_own(state: State) -> State:
-    """Put what this rank had other than rank 0 in its place; see `comparison.py`."""
-    own, counters = state.below(OWN).tensors, state.counters
+    """Replace rank 0's tensors and counters with this rank's differing ones, where it saved any.
+
+    `replica_consistency.py` describes how they are stored.
+    """
+    local, counters = state.below(OWN).tensors, state.counters
     tensors = {n: placed for n, placed in state.tensors.items() if not n.startswith(f"{OWN}.")}
     names: Collection[str] = tensors
-    if layout := own.pop(OWN_LAYOUT.removeprefix(f"{OWN}."), None):
+    if layout := local.pop(OWN_LAYOUT.removeprefix(f"{OWN}."), None):
         content = json.loads(layout.tensor.numpy().tobytes())
         counters, names = content["counters"], set(content["tensors"])
-    elif text := own.pop("text", None):  # as releases up to 0.2.0 wrote it
+    elif text := local.pop("text", None):  # as releases up to 0.2.0 wrote it
         counters, names = {CONTENT: text.tensor.numpy().tobytes().decode()}, ()
-    kept = {n: one for n, one in tensors.items() if n in names or one.placement != "replicated"}
-    return State(kept | own, counters)
+    shared = {n: p for n, p in tensors.items() if n in names or p.placement != "replicated"}
+    return State(shared | local, counters)
 
 
 def load_counters(folder: Path) -> dict[str, State]:
-    """The counters alone, by part. Local; `folder` as for `load`.
+    """Load only the counters of every component from a verified checkpoint. Local.
 
     Raises:
-        NewerFormat: a newer hpctrain wrote it.
+        NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
     parts = read_json(folder / STATE)["parts"]
     decoded = {part: {n: decode(v) for n, v in c["counters"].items()} for part, c in parts.items()}
@@ -122,62 +130,62 @@ def load_counters(folder: Path) -> dict[str, State]:
 
 
 def load_part(folder: Path, part: str) -> State:
-    """One part alone, as a single rank would take it: the mean where replicas differ. Local.
+    """Load one component from a verified checkpoint as if for a single rank. Local.
 
-    `folder` as for `load`. Nothing else of the checkpoint is read.
+    Replicas that differ are averaged. Nothing else of the checkpoint is read.
 
     Raises:
-        DataError: it has no such part, or the old ranks' tensors do not fit together.
-        NewerFormat: a newer hpctrain wrote it.
+        DataError: There is no such component, or the old ranks' tensors are inconsistent.
+        NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    written = read_json(folder / STATE)
-    if part not in written["parts"]:
-        raise DataError(f"{folder / STATE}: has no part {part!r}: {', '.join(written['parts'])}")
+    index = read_json(folder / STATE)
+    if part not in index["parts"]:
+        raise DataError(f"{folder / STATE}: has no part {part!r}: {', '.join(index['parts'])}")
     files = Files(folder)
-    state = _replicated(files, part, written["parts"][part], same_size=written["size"] == 1)
-    for key, placed in _resized(files, written["size"], 0, 1, part=part).items():
+    state = _replicated(files, part, index["parts"][part], same_size=index["size"] == 1)
+    for key, placed in _resized(files, index["size"], 0, 1, part=part).items():
         state.tensors[key.split("/", 1)[1]] = placed
     for name, shape in state.counters.items():
-        if name.startswith("shape."):  # a parameter that lay over the ranks
+        if name.startswith("shape."):  # a parameter that was sharded over the ranks
             key = f"param.{name.removeprefix('shape.')}"
             if f"{part}/{key}" not in files.table(0):
                 continue  # a replicated DTensor or a buffer
             entry = files.table(0)[f"{part}/{key}"]
             lengths = [int(length) for length in str(shape).split()]
             pieces = Pieces(0, 1, (Span.whole(0, math.prod(lengths)),))
-            own = Placed(torch.empty(0), "pieces", entry["resize"], pieces)
-            whole = _assembled(files, f"{part}/{key}", written["size"], 0, own, 1.0)
-            assert whole is not None
-            whole = whole.to(getattr(torch, entry["dtype"]))
-            state.tensors[key] = Placed(whole.reshape(lengths))
+            target = Placed(torch.empty(0), "pieces", entry["resize"], pieces)
+            full = _assembled(files, f"{part}/{key}", index["size"], 0, target, 1.0)
+            assert full is not None
+            full = full.to(getattr(torch, entry["dtype"]))
+            state.tensors[key] = Placed(full.reshape(lengths))
     return _with_plain_names(state)
 
 
 def load_model(folder: Path) -> State:
-    """The model as the run measured it: with averaged weights, if it had them. Local.
+    """Load the model that the run evaluated, with its EMA weights if it has any. Local.
 
-    Of a loop of one's own with several models it is their `nn.ModuleList`. `folder` and errors as
-    for `load_part`.
+    The several models of a custom training loop are returned as the state of their `nn.ModuleList`.
+    `folder` and the errors are those of `load_component`.
     """
     parts = read_json(folder / STATE)["parts"]
-    own = [part for part in parts if part.startswith("model.")]
-    if len(own) > 1:
-        whole = State()
-        for part in own:
+    models = [part for part in parts if part.startswith("model.")]
+    if len(models) > 1:
+        merged = State()
+        for part in models:
             state, number = load_part(folder, part), part.removeprefix("model.")
             for name, placed in state.tensors.items():
                 kind, _, inner = name.partition(".")
                 if kind != EXTRA:
-                    whole.tensors[f"{kind}.{number}.{inner}"] = placed
-        return whole
-    state = load_part(folder, own[0] if own else "model")
+                    merged.tensors[f"{kind}.{number}.{inner}"] = placed
+        return merged
+    state = load_part(folder, models[0] if models else "model")
     if "average" in parts:
         state.tensors |= load_part(folder, "average").tensors
     return state
 
 
 def _with_plain_names(state: State) -> State:
-    """Earlier releases kept the names that wrappers such as torch.compile give to tensors.
+    """Remove the prefixes of wrappers such as torch.compile, which earlier releases saved.
 
     The keys inside a packed `state_dict()` stay, since `load_state_dict()` expects them.
     """
@@ -190,7 +198,7 @@ def _with_plain_names(state: State) -> State:
 
 
 def _replicated(files: Files, part: str, content: dict[str, Any], same_size: bool) -> State:
-    """What rank 0 wrote of a part: its counters, and the tensors equal on all ranks."""
+    """Load a component's counters and replicated tensors, which rank 0 wrote."""
     state = State(counters={name: decode(v) for name, v in content["counters"].items()})
     for name, entry in content["tensors"].items():
         if entry["placement"] == "replicated" and (same_size or entry["resize"] == "keep"):
@@ -199,31 +207,32 @@ def _replicated(files: Files, part: str, content: dict[str, Any], same_size: boo
 
 
 def _same_size(files: Files, rank: int, size: int, *, same_replicas: bool) -> dict[str, Placed]:
-    found = {}
+    """Load this rank's non-replicated tensors, except `pieces`, at an unchanged world size."""
+    tensors = {}
     for key, entry in files.table(rank).items():
         if entry["placement"] == "pieces" or (entry.get("owner") is not None and not same_replicas):
             continue
-        found[key] = files.placed(entry.get("owner", rank), key, entry)
+        tensors[key] = files.placed(entry.get("owner", rank), key, entry)
     if not same_replicas:
-        found |= _resized(files, size, rank, size, only="replica")
-    return found
+        tensors |= _resized(files, size, rank, size, only="replica")
+    return tensors
 
 
 def _count(replicas: Mapping[str, Counter]) -> int:
-    """How many replicas there are, by the counters of "replicas"; 1 where there are none."""
+    """Return the number of replicas from the counters of the "replicas" component; 1 if absent."""
     return len(set(str(replicas.get("of_rank", "0")).split()))
 
 
 def _repieced(
-    files: Files, old_size: int, rank: int, own: dict[str, State], share: float
+    files: Files, old_size: int, rank: int, initial: dict[str, State], share: float
 ) -> dict[str, Placed]:
-    """The pieces this rank has now, of the sum of the old parties that come to its party.
+    """Load this rank's `pieces` tensors, combining the old groups that map to its group.
 
-    `share` are new replicas over old ones: what waits in a replica is an update of its own
-    parameters, and these start at the old replicas' mean.
+    `share` is the ratio of new to old replicas. A replica's residual is a pending update of its own
+    parameters, and these start from the mean of the old replicas.
     """
     result = {}
-    for part, state in own.items():
+    for part, state in initial.items():
         for name, placed in state.tensors.items():
             if placed.pieces is not None:
                 key = f"{part}/{name}"
@@ -243,52 +252,53 @@ def _assembled(
     key: str,
     old_size: int,
     rank: int,
-    own: Placed,
+    target: Placed,
     share: float,
 ) -> torch.Tensor | None:
-    pieces = own.pieces
+    """Rebuild a group's flat vector from the old ranks' pieces, and cut out those of `target`.
+
+    Returns None if the checkpoint has no pieces under `key`.
+    """
+    pieces = target.pieces
     assert pieces is not None
-    if own.resize != "sum":
+    if target.resize != "sum":
         share = 1.0
-    # Other ranks' files only where they are needed: 500 ranks would open 250,000.
+    # Open other ranks' files only if necessary: 500 ranks would open 250,000.
     if share == 1.0 and rank < old_size and pieces_of(files.table(rank).get(key, {})) == pieces:
         return files.read(rank, key)
     old = [pieces_of(files.table(writer).get(key, {})) for writer in range(old_size)]
     if not any(old):
         return None
-    length = max(
-        (span.stop for held in (*old, pieces) if held is not None for span in held.spans),
-        default=0,
-    )
+    length = max((s.stop for layout in (*old, pieces) if layout for s in layout.spans), default=0)
     total = torch.zeros(length, dtype=torch.float64, device="cpu")
-    parties = next(held.parties for held in old if held)
-    for writer, held in enumerate(old):
-        if held is None:
+    n_groups = next(layout.parties for layout in old if layout)
+    for writer, layout in enumerate(old):
+        if layout is None:
             continue
-        if own.resize == "sum" and held.party % pieces.parties != pieces.party:
+        if target.resize == "sum" and layout.party % pieces.parties != pieces.party:
             continue
-        if own.resize == "keep" and held.party != pieces.party % parties:
+        if target.resize == "keep" and layout.party != pieces.party % n_groups:
             continue
         values = files.read(writer, key)
-        at = 0
-        for span in held.spans:
-            where = span.indices()
-            total[where] += values[at : at + len(where)]
-            at += len(where)
-    total *= 1 / parties if own.resize == "mean" else share
-    kept = len(pieces.spans) - pieces.spare
-    parts = [total[span.indices()] for span in pieces.spans[:kept]]
-    parts += [torch.zeros(len(span.indices()), device="cpu") for span in pieces.spans[kept:]]
+        offset = 0
+        for span in layout.spans:
+            indices = span.indices()
+            total[indices] += values[offset : offset + len(indices)]
+            offset += len(indices)
+    total *= 1 / n_groups if target.resize == "mean" else share
+    n_restored = len(pieces.spans) - pieces.spare
+    parts = [total[span.indices()] for span in pieces.spans[:n_restored]]
+    parts += [torch.zeros(len(span.indices()), device="cpu") for span in pieces.spans[n_restored:]]
     return torch.cat([torch.empty(0, device="cpu"), *parts])
 
 
 def pieces_of(entry: dict[str, Any]) -> Pieces | None:
-    """The pieces that a checkpoint's table tells of a tensor; None for one placed otherwise."""
+    """Return the `PieceLayout` in a tensor's checkpoint metadata, or None for other placements."""
     if entry.get("placement") != "pieces":
         return None
-    held = entry["pieces"]
-    spans = tuple(Span(**span) for span in held["spans"])
-    return Pieces(held["party"], held["parties"], spans, held["spare"])
+    layout = entry["pieces"]
+    spans = tuple(Span(**span) for span in layout["spans"])
+    return Pieces(layout["party"], layout["parties"], spans, layout["spare"])
 
 
 def _resized(
@@ -299,6 +309,10 @@ def _resized(
     only: str | None = None,
     part: str | None = None,
 ) -> dict[str, Placed]:
+    """Load this rank's per-rank, replica and shard tensors for a new world size, by resize rule.
+
+    `only` restricts the result to one placement, and `part` to one component.
+    """
     tables = [files.table(old) for old in range(old_size)]
     keys = dict.fromkeys(key for table in tables for key in table)
     result = {}
@@ -320,6 +334,7 @@ def _resized(
 
 
 def _recut(files: Files, key: str, entries: dict[int, Any], rank: int, size: int) -> torch.Tensor:
+    """Return this rank's shard of a flat vector, read from the old shards that overlap it."""
     lengths = {old: int(entry["shape"][0]) for old, entry in entries.items()}
     start, end = shard_bounds(sum(lengths.values()), rank, size)
     pieces = []
@@ -338,6 +353,7 @@ def _recut(files: Files, key: str, entries: dict[int, Any], rank: int, size: int
 def _combined(
     files: Files, key: str, entries: dict[int, Any], old_size: int, rank: int, size: int
 ) -> torch.Tensor:
+    """Return a tensor's mean over the old ranks, or its sum over those that map to this rank."""
     entry = next(iter(entries.values()))
     shapes = {(tuple(other["shape"]), other["dtype"]) for other in entries.values()}
     mean = entry["resize"] == "mean"
@@ -350,8 +366,8 @@ def _combined(
     total_dtype = torch.float64 if dtype.is_floating_point else dtype
     sources = [
         old
-        for old, held in entries.items()
-        if held.get("owner", old) == old and (mean or old % size == rank)
+        for old, e in entries.items()
+        if e.get("owner", old) == old and (mean or old % size == rank)
     ]
     if len(sources) == 1 and not mean:
         return files.read(sources[0], key)

@@ -1,4 +1,4 @@
-"""One rank's part of a checkpoint: the copy in host memory, and the files made of it."""
+"""Copies one rank's part of a checkpoint to host memory, and writes that snapshot to files."""
 
 from __future__ import annotations
 
@@ -13,16 +13,9 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
+from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import sync_file, write_durably
-from hpctrain.runs.checkpoint.manifest import (
-    EXTENDED,
-    LAID_OUT,
-    REPLICATED,
-    STATE,
-    VERSION,
-    fingerprint,
-    rank_name,
-)
+from hpctrain.runs.checkpoint.manifest import REPLICATED, STATE, VERSION
 from hpctrain.state import CHANNELS_LAST, EXTRA, PER_RANK, Counter, Placed, State
 
 _SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int32, torch.int64)
@@ -30,45 +23,51 @@ _SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.
 
 @dataclass(frozen=True)
 class Entry:
-    """What a checkpoint's tensor table says of one tensor. `shape` is the writing rank's."""
+    """One tensor's metadata in a checkpoint's JSON index. `shape` is that on the writing rank.
+
+    The field names are keys in checkpoint files.
+    """
 
     placement: str
     resize: str
     dtype: str
     shape: list[int]
     pieces: dict[str, Any] | None = None
-    """Of `state.Pieces`, as JSON has it."""
+    """The tensor's `PieceLayout` as a JSON dictionary."""
     owner: int | None = None
     """The rank whose file holds a replica's tensor."""
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What one rank writes of one step; nothing in it aliases the training's memory."""
+    """The tensors and counters that one rank writes to a checkpoint, copied to host memory.
+
+    Nothing in it aliases memory that training uses.
+    """
 
     step: int
     rank: int
     size: int
     replicated: dict[str, torch.Tensor]
-    """By "part/name". Empty on all ranks but 0, which writes for all."""
+    """The replicated tensors by "part/name". Empty except on rank 0, which writes them for all."""
     own: dict[str, torch.Tensor]
-    """By "part/name": tensors placed per_rank, shard or pieces, and a replica's on its owner."""
+    """This rank's per_rank, shard and pieces tensors, and the replica tensors that it owns."""
     table: dict[str, Entry]
     counters: dict[str, dict[str, Counter]]
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the tensors this rank writes."""
+        """The total size in bytes of the tensors that this rank writes."""
         tensors = [*self.replicated.values(), *self.own.values()]
         return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
 class SnapshotMemory:
-    """Copies states into host memory that is kept and reused from save to save.
+    """Copies states into host buffers that are reused from one checkpoint to the next.
 
-    Costs this rank one copy of what it writes, for the whole run. Fresh memory at each save would
-    make the stall many times longer (160 MB on CPU: 0.43 s against 0.008 s, most of it the system
-    clearing pages) and rule out pinned copies on CUDA.
+    This costs the rank one copy of what it writes, for the whole run. Allocating for every
+    checkpoint would make the stall many times longer (160 MB on CPU: 0.43 s against 0.008 s, mostly
+    spent by the system clearing pages) and rule out pinned copies on CUDA.
     """
 
     def __init__(self, rank: int, size: int) -> None:
@@ -82,15 +81,17 @@ class SnapshotMemory:
         parts: dict[str, State],
         additions: Callable[[], dict[str, State]] = dict,
     ) -> Snapshot:
-        """Copy what this rank writes of `parts`. Local; overwrites the previous snapshot.
+        """Copy the tensors and counters that this rank writes to host memory. Local.
+
+        The buffers of the previous snapshot are overwritten.
 
         Args:
             step: The step after which the state was taken.
-            parts: The states by name.
-            additions: Called after the copy; returns further tensors and counters of these parts.
+            parts: The states by component name.
+            additions: Called after the copy; returns more tensors and counters of these components.
 
         Raises:
-            ValueError: a name, placement, resize rule or counter that cannot be stored.
+            ValueError: A name, placement, resize rule or counter cannot be stored.
         """
         snapshot = Snapshot(step, self.rank, self.size, {}, {}, {}, {})
         gpus = self._add(snapshot, parts)
@@ -137,10 +138,10 @@ class SnapshotMemory:
 
 
 def check_placed(key: str, placed: Placed) -> None:
-    """Refuse a tensor that could not be placed again at another number of ranks. Local.
+    """Raise an error if a tensor's resize rule cannot be applied at another world size. Local.
 
     Raises:
-        ValueError: names the tensor and what is allowed.
+        ValueError: The message names the tensor and what is allowed.
     """
     tensor = placed.tensor
     if placed.placement in ("replicated", "shard") and placed.resize not in ("keep", "reset"):
@@ -154,15 +155,15 @@ def check_placed(key: str, placed: Placed) -> None:
 
 
 def write_files(snapshot: Snapshot, folder: Path) -> None:
-    """Write and flush this rank's files into the temporary `folder`. Local; no communication.
+    """Write and fsync this rank's checkpoint files in the temporary `folder`. Local.
 
-    `rank-XXXXX.json` comes last and holds the fingerprints of the others.
+    `rank-XXXXX.json` is written last, and holds the sizes and hashes of the other files.
 
     Raises:
         OSError, safetensors.SafetensorError: the disk is full or the folder is not writable.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    stem = rank_name(snapshot.rank)
+    stem = manifest.rank_name(snapshot.rank)
     written = []
     if snapshot.rank == 0:
         write_durably(folder / STATE, _state_json(snapshot))
@@ -173,24 +174,24 @@ def write_files(snapshot: Snapshot, folder: Path) -> None:
     if snapshot.own:
         write_tensors(folder / f"{stem}.safetensors", snapshot.own)
         written.append(f"{stem}.safetensors")
-    own = {
+    entries = {
         key: _as_json(entry)
         for key, entry in snapshot.table.items()
         if key in snapshot.own or entry.owner is not None
     }
-    files = {name: fingerprint(folder / name) for name in written}
-    about = {"format": VERSION, "rank": snapshot.rank, "step": snapshot.step}
-    content = {**about, "files": files, "tensors": own}
+    files = {name: manifest.fingerprint(folder / name) for name in written}
+    header = {"format": VERSION, "rank": snapshot.rank, "step": snapshot.step}
+    content = {**header, "files": files, "tensors": entries}
     write_durably(folder / f"{stem}.json", json.dumps(content, indent=1).encode())
 
 
 def write_tensors(
     path: Path, tensors: dict[str, torch.Tensor], metadata: dict[str, str] | None = None
 ) -> None:
-    """Write and flush a file. Local.
+    """Write tensors to a safetensors file with the default permissions, and fsync it. Local.
 
     Raises:
-        OSError, safetensors.SafetensorError: as `write_files`.
+        OSError, safetensors.SafetensorError: The disk is full or the folder is not writable.
     """
     # safetensors makes files only their owner can read; a run folder is often shared by a group.
     path.touch()
@@ -201,16 +202,18 @@ def write_tensors(
 
 
 def _state_json(snapshot: Snapshot) -> bytes:
+    """Serialize state.json, with the lowest format version that can represent the snapshot."""
     parts: dict[str, Any] = {}
     for part, counters in snapshot.counters.items():
-        coded = {name: encode(f"{part}/{name}", value) for name, value in counters.items()}
-        parts[part] = {"counters": coded, "tensors": {}}
+        encoded = {name: encode(f"{part}/{name}", value) for name, value in counters.items()}
+        parts[part] = {"counters": encoded, "tensors": {}}
     for key, entry in snapshot.table.items():
         part, name = key.split("/", 1)
         parts[part]["tensors"][name] = _as_json(entry)
     names = {name for counters in snapshot.counters.values() for name in counters}
-    version = LAID_OUT if any(name.startswith(CHANNELS_LAST) for name in names) else VERSION
-    version = EXTENDED if names & {EXTRA, PER_RANK} else version
+    is_channels_last = any(name.startswith(CHANNELS_LAST) for name in names)
+    version = manifest.LAID_OUT if is_channels_last else VERSION
+    version = manifest.EXTENDED if names & {EXTRA, PER_RANK} else version
     content = {"format": version, "step": snapshot.step, "size": snapshot.size, "parts": parts}
     return json.dumps(content, indent=1, allow_nan=False).encode()
 
@@ -220,20 +223,19 @@ def _as_json(entry: Entry) -> dict[str, Any]:
 
 
 def encode(key: str, value: Counter) -> Any:
-    """A counter as JSON that reads back equal, type included (JSON has no inf and no nan). Local.
+    """Convert a counter to a JSON value that round-trips, including its type, inf and NaN. Local.
 
     Raises:
-        ValueError: not an int, float, str, bool or None.
+        ValueError: The value is not an int, float, str, bool or None.
     """
     if type(value) not in (int, float, str, bool, type(None)):
-        raise ValueError(
-            f"counter {key}: got a {type(value).__name__}; int, float, str, bool, None"
-        )
+        allowed = "int, float, str, bool, None"
+        raise ValueError(f"counter {key}: got a {type(value).__name__}; {allowed}")
     if isinstance(value, float) and not math.isfinite(value):
         return {"float": str(value)}
     return value
 
 
 def decode(value: Any) -> Counter:
-    """The inverse of `encode`. Local."""
+    """Convert a counter's JSON value back to Python, restoring inf and NaN. Local."""
     return float(value["float"]) if isinstance(value, dict) else value

@@ -18,9 +18,9 @@ from hpctrain.state import Pieces, Placed
 
 
 class Stored(Placed):
-    """A tensor that stays in its file: each use of `tensor` reads it into new host memory.
+    """A checkpoint tensor that stays on disk: each access to `tensor` reads it into new memory.
 
-    A resume that copies one tensor after the other thus never holds the whole checkpoint.
+    A resume that copies one tensor after the other therefore never holds the whole checkpoint.
     """
 
     is_read_anew = True
@@ -35,7 +35,7 @@ class Stored(Placed):
 
     @property
     def tensor(self) -> torch.Tensor:
-        """The values, read from the file. Local."""
+        """The tensor's values, read from the checkpoint file on every access. Local."""
         return self._read()
 
     @property
@@ -44,11 +44,11 @@ class Stored(Placed):
 
 
 class Files:
-    """The files of one checkpoint; each is opened once, when it is first needed. Local.
+    """Reads tensors from a checkpoint's files, opening each file once on first use. Local.
 
     Args:
-        folder: The checkpoint.
-        lazy: The parts whose tensors `placed` returns as `Stored`.
+        folder: The checkpoint folder.
+        lazy: The components whose tensors `load_placed` returns as `LazyTensor`.
     """
 
     def __init__(self, folder: Path, lazy: Collection[str] = ()) -> None:
@@ -57,19 +57,19 @@ class Files:
         self._opened: dict[str, tuple[BufferedReader, int, dict[str, Any]]] = {}
 
     def table(self, rank: int) -> dict[str, Any]:
-        """Return the entries of the tensors that a rank wrote, by "part/name"."""
+        """Return the metadata of the tensors that a rank wrote, by "part/name"."""
         if rank not in self._tables:
             self._tables[rank] = read_json(self.folder / f"{rank_name(rank)}.json")["tensors"]
         return self._tables[rank]
 
     def read(self, rank: int, key: str) -> torch.Tensor:
-        """Read a tensor that a rank wrote for itself."""
+        """Read one tensor from the safetensors file of the given rank."""
         return self._read(rank, key, self.table(rank)[key])
 
     def placed(
         self, rank: int | None, key: str, entry: dict[str, Any], pieces: Pieces | None = None
     ) -> Placed:
-        """Return a tensor of a rank's file, or with None a replicated one, with its placement."""
+        """Load a tensor with its placement from a rank's file, or the replicated file for None."""
         read = partial(self._read, rank, key, entry)
         if key.partition("/")[0] in self._lazy:
             return Stored(read, entry, pieces)
@@ -96,7 +96,7 @@ class Files:
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """Read `state.json` or a rank's table. Local.
+    """Read a checkpoint's state.json or rank-XXXXX.json, and check its format version. Local.
 
     Raises:
         NewerFormat: A newer hpctrain wrote it.

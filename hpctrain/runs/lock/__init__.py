@@ -1,1 +1,1 @@
-"""Which job has a run folder, and where a start goes on."""
+"""Selects the run folder for a launch, and locks it so that only one job writes there."""

@@ -1,14 +1,14 @@
-"""One run folder belongs to one job: a claim that its holder renews and that others may end.
+"""A lease that locks a run folder for one job. Its owner renews it; others may revoke a dead one.
 
-    claims/00000001/owner.json    who has, or had, the run folder; stays, so a number is given once
-    claims/00000001/heartbeat     a count that the holder rewrites; gone when its claim is over
-    claims/00000001/ended.json    who ended it, where that was not its holder
+    claims/00000001/owner.json    the current or former owner; never deleted, so no number is reused
+    claims/00000001/heartbeat     a counter that the owner rewrites; removed when the lease ends
+    claims/00000001/ended.json    the process that revoked the lease, if its owner did not end it
 
-A claim appears whole: a prepared folder is renamed to the next number, which fails if that exists,
-so that of several jobs one gets it. Number N + 1 is tried only by a job that saw N over, or ended
-it by removing its heartbeat. The holder renews by opening its heartbeat, never by creating it: the
-file server itself then says whether it is still there, whatever this node remembers of the folder.
-No file locks are needed and no clocks are compared. Needs neither torch nor MPI.
+A lease is created atomically: a prepared folder is renamed to the next number, which fails if that
+number exists, so only one of several jobs succeeds. A job tries number N + 1 only after it has seen
+lease N end, or has revoked it by removing its heartbeat. The owner renews by opening the heartbeat
+file, never by creating it: the file server then decides whether the file still exists, whatever
+this node has cached. No file locks are needed and no clocks are compared. Imports no torch or MPI.
 """
 
 from __future__ import annotations
@@ -37,40 +37,41 @@ CLAIMS = "claims"
 
 @dataclass(frozen=True)
 class Pace:
-    """How often a claim is renewed, and how long others listen to it."""
+    """The heartbeat interval and the timeouts of a run folder's lease."""
 
     beat_s: float = 5.0
-    """The holder renews its claim so often."""
+    """The interval at which the owner renews its lease."""
     valid_s: float = 2.0
-    """It writes only so long after a renewal; later it renews again first."""
+    """The owner may write for this long after a renewal; later it must renew first."""
     silent_s: float = 90.0
-    """A heartbeat that stands still for so long is that of a dead job. Where a site has relaxed the
-    rules of NFS, a file may look as it did 60 s ago."""
+    """A heartbeat that is unchanged for this long belongs to a dead job. On sites with relaxed NFS
+    consistency, a file's cached content can be 60 s old.
+    """
     patience_s: float = 60.0
-    """So long a batch job waits for a living one to end; a person is told at once."""
+    """The time that a batch job waits for a running owner. An interactive launch fails at once."""
     look_s: float = 0.5
-    """From one look at a heartbeat to the next."""
+    """The interval at which a waiting job polls the heartbeat."""
 
 
 PACE = Pace()
 
 
 class FolderTaken(UsageError):
-    """A living job has the run folder."""
+    """Another running job holds the lease on the run folder."""
 
 
 class ClaimLost(WriteError):
-    """The run folder is another job's now, or gone: this one may write nothing more there."""
+    """The run folder was removed or taken over by another job, so this job must stop writing."""
 
 
 class Lease:
-    """This job's claim on a run folder, made by `take`; a thread renews it until `release`."""
+    """This job's lock on a run folder, from `acquire_lease`. A thread renews it until `release`."""
 
-    def __init__(self, run: Path, number: int, pace: Pace) -> None:
+    def __init__(self, run: Path, number: int, timing: Pace) -> None:
         self.run = run
         self.number = number
-        """Counts the claims on this folder from 1."""
-        self._pace = pace
+        """The lease's sequence number in this run folder, starting at 1."""
+        self._pace = timing
         self._beat = _claim(run, number) / "heartbeat"
         self._count = 0
         self._renewed_s = float("-inf")
@@ -82,11 +83,13 @@ class Lease:
         self._thread.start()
 
     def hold(self) -> None:
-        """Return if this job has the folder; call it before writing there. Local, any thread.
+        """Check that this job still holds the lease, renewing it if necessary. Local, any thread.
+
+        Call it before writing to the run folder.
 
         Raises:
-            ClaimLost: another job has taken it over.
-            OSError: that cannot be found out now.
+            LeaseLostError: Another job has taken the folder over, or the folder was removed.
+            OSError: The file system cannot be queried at the moment.
         """
         if time.monotonic() - self._renewed_s >= self._pace.valid_s:
             self._renew()
@@ -105,14 +108,14 @@ class Lease:
             )
 
     def release(self) -> None:
-        """Let others have the folder; nothing if one has taken it. Local."""
+        """Release the lock on the run folder. Does nothing if another job has taken over. Local."""
         self._released.set()
         with self._lock:
             self._lost = True
             try:
                 self._beat.unlink(missing_ok=True)
             except OSError as error:
-                log.warning("%s: the claim could not be ended: %s", self.run, reason(error))
+                log.warning("%s: the lease could not be released: %s", self.run, reason(error))
 
     def _keep(self) -> None:
         warned = False
@@ -121,15 +124,16 @@ class Lease:
                 self._renew()
             except OSError as error:
                 if not warned:
-                    log.warning("%s: the claim is not renewed: %s", self.run, reason(error))
+                    log.warning("%s: the lease is not renewed: %s", self.run, reason(error))
                 warned = True
             self._released.wait(self._pace.beat_s)
 
     def _renew(self) -> None:
+        """Increment the heartbeat counter, or mark the lease as lost if its file is gone."""
         with self._lock:
             if self._lost:
                 return
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             try:
                 file = os.open(self._beat, os.O_WRONLY)
                 try:
@@ -142,48 +146,48 @@ class Lease:
                 self._lost = True
             else:
                 self._count += 1
-                self._renewed_s = began_s
+                self._renewed_s = start_s
 
 
 def take(
     run: Path,
-    say: Callable[[str], None],
+    notify: Callable[[str], None],
     *,
     pace: Pace = PACE,
     environment: Mapping[str, str] = os.environ,
 ) -> Lease:
-    """Claim a run folder. Local: rank 0 only.
+    """Lock a run folder for this job, waiting for or revoking an earlier lease. Local, rank 0.
 
     Args:
-        run: The folder.
-        say: Hears one sentence when this takes time, one when a silent job is replaced.
-        pace: Periods.
-        environment: Of this job.
+        run: The run folder.
+        notify: Receives a message if this takes time, and one if an expired lease is revoked.
+        timing: The heartbeat interval and the timeouts.
+        environment: This job's environment variables.
 
     Raises:
-        FolderTaken: a living job has it.
-        UsageError: the run was asked to stop while this job waited for it.
-        OSError: the folder cannot be read or written.
+        RunLockedError: A running job holds the lease.
+        UsageError: The run was asked to stop while this job waited for it.
+        OSError: The folder cannot be read or written.
     """
     me = Holder.this(environment, str(run.resolve()))
-    for look in range(max(round(pace.silent_s / pace.look_s), 2)):
+    for poll in range(max(round(pace.silent_s / pace.look_s), 2)):
         (run / CLAIMS).mkdir(parents=True, exist_ok=True)
         number = newest(run)
-        # What this node knows of the folder can be seconds old. The server refuses a number that
-        # was given, and then that claim is looked at.
-        while number == 0 or _ended(run, number, me, say, pace, environment):
+        # This node's view of the folder can be seconds old. The server rejects a number that is
+        # in use, and that lease is examined next.
+        while number == 0 or _ended(run, number, me, notify, pace, environment):
             if _create(run, number + 1, me):
                 return Lease(run, number + 1, pace)
             number += 1
-        # The whole folder was removed meanwhile, or does not show what the server has.
-        if look == round(SAYS_AFTER_S / pace.look_s):
-            say(f"{run}: waiting to see a claim that the file system has and does not show")
+        # The whole folder was removed meanwhile, or this node's cached view is out of date.
+        if poll == round(SAYS_AFTER_S / pace.look_s):
+            notify(f"{run}: waiting for an existing lease to become visible on this node")
         time.sleep(pace.look_s)
     raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(_claim(run, number)))
 
 
 def newest(run: Path) -> int:
-    """The highest number of a claim on a run folder, 0 if there is none. Local."""
+    """Return the highest lease number in a run folder, or 0 if it was never locked. Local."""
     try:
         return max((int(name) for name in os.listdir(run / CLAIMS) if name.isdigit()), default=0)
     except OSError as error:
@@ -193,120 +197,127 @@ def newest(run: Path) -> int:
 
 
 def holder_of(run: Path) -> Holder | None:
-    """Who has a run folder, as far as it can be seen from here; None if nobody has it. Local."""
-    claim = _claim(run, newest(run))
+    """Return the process that holds the run folder's lease, or None if it is free or dead. Local.
+
+    An owner on another host counts as alive, since that cannot be checked from here.
+    """
+    folder = _claim(run, newest(run))
     try:
-        holder = Holder.read(claim / "owner.json") if _heartbeat(claim) is not None else None
+        owner = Holder.read(folder / "owner.json") if _heartbeat(folder) is not None else None
     except OSError:
         return None
-    return holder if holder and holder.alive() is not False else None
+    return owner if owner and owner.alive() is not False else None
 
 
 def _ended(
     run: Path,
     number: int,
     me: Holder,
-    say: Callable[[str], None],
-    pace: Pace,
+    notify: Callable[[str], None],
+    timing: Pace,
     environment: Mapping[str, str],
 ) -> bool:
-    """End a claim if that is allowed; False if there is none of this number.
+    """Wait until lease `number` may be revoked, and revoke it. Return False if it does not exist.
 
     Raises:
-        FolderTaken: its holder lives.
+        RunLockedError: Its owner is still running.
     """
-    claim = _claim(run, number)
-    if not claim.is_dir():
+    folder = _claim(run, number)
+    if not folder.is_dir():
         return False
-    holder = Holder.read(claim / "owner.json")
-    if holder is None:  # written once, so that a purge of old files takes it and leaves the folder
-        holder = UNKNOWN
-        if _heartbeat(claim) is None:
-            say(f"{claim}: its owner.json is gone and nobody renews it, so it is over")
-    waits = holder.alive() is not False and not _is_copy(claim, holder)
-    if waits and not holder.continued_by(me, environment):
-        _listen(run, claim, holder, say, pace, patience_s=pace.patience_s if me.job_id else 0.0)
-    if _heartbeat(claim) is None:
-        return claim.is_dir()
+    owner = Holder.read(folder / "owner.json")
+    if owner is None:  # never rewritten, so a purge of old files may have removed it
+        owner = UNKNOWN
+        if _heartbeat(folder) is None:
+            notify(f"{folder}: its owner.json is gone and nobody renews the lease, so it has ended")
+    may_be_alive = owner.alive() is not False and not _is_copy(folder, owner)
+    if may_be_alive and not owner.continued_by(me, environment):
+        _listen(
+            run, folder, owner, notify, timing, patience_s=timing.patience_s if me.job_id else 0.0
+        )
+    if _heartbeat(folder) is None:
+        return folder.is_dir()
     with suppress(FileNotFoundError):
-        (claim / "ended.json").write_text(me.to_json())
-    (claim / "heartbeat").unlink(missing_ok=True)
-    if holder.alive() is not False:
-        time.sleep(pace.valid_s)  # if it lives after all, it has stopped writing by now
-    return claim.is_dir()
+        (folder / "ended.json").write_text(me.to_json())
+    (folder / "heartbeat").unlink(missing_ok=True)
+    if owner.alive() is not False:
+        time.sleep(timing.valid_s)  # after this, an owner that is alive has stopped writing
+    return folder.is_dir()
 
 
-def _is_copy(claim: Path, holder: Holder) -> bool:
-    """Whether a claim came with a copy of a run folder, and its holder has the original."""
-    original = Path(holder.folder, CLAIMS, claim.name, "owner.json")
+def _is_copy(folder: Path, owner: Holder) -> bool:
+    """Return True if the lease was copied with its run folder and its owner locks the original."""
+    original = Path(owner.folder, CLAIMS, folder.name, "owner.json")
     try:
-        # Not by the path: a folder can be seen in two places, and is one all the same.
-        copied = original.stat().st_ino != (claim / "owner.json").stat().st_ino
-        return copied and Holder.read(original) == holder
+        # Compare inodes, not paths: the same folder can be mounted in two places.
+        copied = original.stat().st_ino != (folder / "owner.json").stat().st_ino
+        return copied and Holder.read(original) == owner
     except OSError:
         return False
 
 
 def _listen(
     run: Path,
-    claim: Path,
-    holder: Holder,
-    say: Callable[[str], None],
-    pace: Pace,
+    folder: Path,
+    owner: Holder,
+    notify: Callable[[str], None],
+    timing: Pace,
     patience_s: float,
 ) -> None:
-    """Return when a claim is over or its holder dead.
+    """Poll a lease's heartbeat until it is released, it expires, or its owner is known to be dead.
 
     Raises:
-        FolderTaken: its holder lives, also after `patience_s`.
-        UsageError: a person stopped the run meanwhile, and with it this job.
+        RunLockedError: The owner is still running after `wait_s`.
+        UsageError: The user stopped the run meanwhile, which also stops this job.
     """
     stop_file = RunFolder(run).stop_file
-    asked_before = stop_file.exists()
-    began_s = time.monotonic()
-    last, changes, silent_s, told = _heartbeat(claim), 0, 0.0, False
-    while last is not None and holder.alive() is not False:
-        # The first change may be old news that reached this node late.
-        lives = holder.alive() or (changes >= 2 and silent_s <= 2 * pace.beat_s)
-        if lives and time.monotonic() - began_s >= patience_s:
+    had_stop_file = stop_file.exists()
+    start_s = time.monotonic()
+    last, changes, silent_s, notified = _heartbeat(folder), 0, 0.0, False
+    while last is not None and owner.alive() is not False:
+        # The first change may be an old write that became visible on this node late.
+        is_alive = owner.alive() or (changes >= 2 and silent_s <= 2 * timing.beat_s)
+        if is_alive and time.monotonic() - start_s >= patience_s:
             raise FolderTaken(
-                f"{run}: this run is still running ({holder}); stop it with `hpctrain stop {run}`, "
+                f"{run}: this run is still running ({owner}); stop it with `hpctrain stop {run}`, "
                 "or give another folder with --out"
             )
-        if not lives and silent_s >= pace.silent_s:
+        if not is_alive and silent_s >= timing.silent_s:
             break
-        if not told:
-            say(f"{run}: {holder} has this run; waiting to see whether it ends or is dead")
-            told = True
-        looked_s = time.monotonic()
-        time.sleep(pace.look_s)
-        before, last = last, _heartbeat(claim)
+        if not notified:
+            notify(f"{run}: {owner} has this run; waiting to see whether it ends or is dead")
+            notified = True
+        poll_start_s = time.monotonic()
+        time.sleep(timing.look_s)
+        before, last = last, _heartbeat(folder)
         if last != before:
             changes, silent_s = changes + 1, 0.0
         else:
-            # A file system that does not answer says nothing about the holder.
-            silent_s += min(time.monotonic() - looked_s, 2 * pace.look_s)
-    if stop_file.exists() and not asked_before:
+            # Time spent blocked on the file system does not count against the owner.
+            silent_s += min(time.monotonic() - poll_start_s, 2 * timing.look_s)
+    if stop_file.exists() and not had_stop_file:
         raise UsageError(
             f"{run}: was asked to stop while this job waited for it, so this one ends as well; "
-            "start it again to go on"
+            "start it again to resume"
         )
-    if silent_s >= pace.silent_s:
-        say(f"{run}: {holder} gave no sign of life for {pace.silent_s:g} s; this job takes over")
+    if silent_s >= timing.silent_s:
+        notify(
+            f"{run}: {owner} gave no sign of life for {timing.silent_s:g} s; this job takes over"
+        )
 
 
 def _create(run: Path, number: int, me: Holder) -> bool:
-    """Make claim `number`; False if somebody has it."""
-    prepared, claim = run / CLAIMS / f".{me.token}", _claim(run, number)
+    """Create lease `number` atomically. Return False if another process has created it first."""
+    prepared, folder = run / CLAIMS / f".{me.token}", _claim(run, number)
     try:
         prepared.mkdir()
         (prepared / "owner.json").write_text(me.to_json())
         (prepared / "heartbeat").write_bytes(_text(0))
-        prepared.rename(claim)
+        prepared.rename(folder)
     except OSError as error:
-        # A server that is asked twice reports its own success as a failure.
-        holder = Holder.read(claim / "owner.json")
-        if holder and holder.token == me.token:
+        # If NFS retransmits the rename, the server reports its earlier success as a failure.
+        owner = Holder.read(folder / "owner.json")
+        if owner and owner.token == me.token:
             return True
         shutil.rmtree(prepared, ignore_errors=True)
         if error.errno in (errno.EEXIST, errno.ENOTEMPTY):

@@ -1,4 +1,4 @@
-"""Where a run writes: the folder that rank 0 claimed, and the checkpoint to continue from."""
+"""Opens a run on all ranks: rank 0 locks the run folder and finds the checkpoint to resume from."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from hpctrain.transport.communicator import Communicator
 
 @dataclass(frozen=True)
 class ClaimedRun:
-    """The run folder of this start, and the checkpoint it continues from. Equal on all ranks."""
+    """The locked run folder and the checkpoint to resume from, if any. Identical on all ranks."""
 
     folder: RunFolder
     note: str
     checkpoint: manifest.VerifiedCheckpoint | None
     hold: Callable[[], None] = lambda: None
-    """On rank 0: returns while this job has the folder (`Lease.hold`)."""
+    """`Lease.check_held` on rank 0, which raises if the lease is lost. A no-op on other ranks."""
 
     def require(self) -> None:
-        """Return if this job has the folder. Local.
+        """Check that this job still holds the lock on the run folder. Local.
 
         Raises:
-            WriteError: another job has taken it over, or it cannot be written.
+            WriteError: Another job has taken the folder over, or it cannot be written.
         """
         try:
             self.hold()
@@ -47,97 +47,95 @@ class ClaimedRun:
 def claimed(
     name: str, out: Path | None, resume: str, comm: Communicator, base: Path = RUNS
 ) -> Iterator[ClaimedRun]:
-    """Collective. Rank 0 claims the run folder and finds its newest good checkpoint; all open logs.
+    """Lock the run folder, find its newest valid checkpoint and open the log files. Collective.
 
-    Leaving the block closes the logs and ends the claim. A folder in which no run began is removed.
-    The folder's path is absolute, so the program may change its working directory.
+    Rank 0 locks and searches, and broadcasts the result. Leaving the block closes the logs and
+    releases the lease. A folder in which no run began is removed. The folder's path is absolute, so
+    the program may change its working directory.
 
     Args:
-        name: Names a new folder.
-        out: `--out`.
-        resume: `--resume`.
-        comm: All ranks.
+        name: The name for a new folder.
+        out: The value of `--out`.
+        resume: The value of `--resume`.
+        comm: The world communicator.
         base: The folder in which runs without `out` are numbered.
 
     Raises:
-        FolderTaken: a living job has the folder.
-        UsageError: the folder does not fit --resume, or the run was stopped meanwhile.
-        NewerFormat: a newer hpctrain wrote it.
-        WriteError: the folder cannot be written.
-        DataError: it has checkpoints, and none of them is good.
+        RunLockedError: A running job holds the folder.
+        UsageError: The folder does not match --resume, or the run was stopped meanwhile.
+        NewerFormatError: A newer hpctrain wrote the folder.
+        WriteError: The folder cannot be written.
+        DataError: The folder has checkpoints, but none of them is valid.
     """
-    with ExitStack() as held:
-        told = found = lease = None
+    with ExitStack() as stack:
+        payload = checkpoint = lease = None
         if comm.rank == 0:
             choice, lease = _claim(name, out, resume, base)
-            held.callback(_leave, lease)
+            stack.callback(_leave, lease)
             require_known_run(choice.folder.path)
             manifest.clean(choice.folder.checkpoints)
-            for left in choice.folder.path.glob(f"{BEST}.tmp-*"):
-                left.unlink(missing_ok=True)
-            found = manifest.latest(choice.folder.checkpoints) if choice.resumes else None
-            told = str(choice.folder.path), choice.folder.attempt, choice.note
-        path, attempt, note = comm.broadcast_json(told)
+            for leftover in choice.folder.path.glob(f"{BEST}.tmp-*"):
+                leftover.unlink(missing_ok=True)
+            checkpoint = manifest.latest(choice.folder.checkpoints) if choice.resumes else None
+            payload = str(choice.folder.path), choice.folder.attempt, choice.note
+        path, attempt, note = comm.broadcast_json(payload)
         folder = RunFolder(Path(path).absolute(), attempt)
-        claimed_run = ClaimedRun(folder, note, _told(found, comm))
+        run = ClaimedRun(folder, note, _told(checkpoint, comm))
         if lease:
-            claimed_run = replace(claimed_run, hold=lease.hold)
-        log_file = claimed_run.folder.log(comm.rank)
-        held.enter_context(logging_to(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
-        yield claimed_run
+            run = replace(run, hold=lease.hold)
+        log_file = folder.log(comm.rank)
+        stack.enter_context(logging_to(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
+        yield run
 
 
 def agree_on(path: Path, comm: Communicator) -> manifest.VerifiedCheckpoint:
-    """Collective. The checkpoint that a person points at, as rank 0 finds and verifies it.
+    """Find and verify the checkpoint at a user-given path on rank 0, and broadcast it. Collective.
 
     Raises:
-        UsageError: the path holds no checkpoint.
-        DataError: what is there cannot be used.
+        UsageError: The path holds no checkpoint.
+        DataError: The checkpoint is damaged.
     """
-    found = _told(manifest.named(path) if comm.rank == 0 else None, comm)
-    assert found is not None
-    return found
+    checkpoint = _told(manifest.named(path) if comm.rank == 0 else None, comm)
+    assert checkpoint is not None
+    return checkpoint
 
 
 def _told(
-    found: manifest.VerifiedCheckpoint | None, comm: Communicator
+    local: manifest.VerifiedCheckpoint | None, comm: Communicator
 ) -> manifest.VerifiedCheckpoint | None:
-    """Collective. What rank 0 found, on every rank."""
-    told = comm.broadcast_json(
-        found
-        and (str(found.path), found.step, found.size, [(r.name, r.reason) for r in found.refused])
-    )
-    if told is None:
+    """Broadcast rank 0's checkpoint description (path, step, world size), or None. Collective."""
+    pairs = [(entry.name, entry.reason) for entry in local.refused] if local else []
+    payload = comm.broadcast_json(local and (str(local.path), local.step, local.size, pairs))
+    if payload is None:
         return None
-    path, step, size, refused = told
-    return manifest.VerifiedCheckpoint(
-        Path(path).absolute(), step, size, tuple(manifest.Refusal(*one) for one in refused)
-    )
+    path, step, size, pairs = payload
+    rejected = tuple(manifest.Refusal(*pair) for pair in pairs)
+    return manifest.VerifiedCheckpoint(Path(path).absolute(), step, size, rejected)
 
 
 def run_of(path: Path) -> Path | None:
-    """The run folder that a path is, or that a checkpoint is in; None where it has no config.toml.
-
-    Local.
-    """
+    """Return the run folder that is or contains `path`, or None if it has no config.toml. Local."""
     for folder in (path, *path.resolve().parents[:2]):
         if RunFolder(folder).config.is_file():
             return folder
     return None
 
 
-@told("claiming the run folder")
+@told("locking the run folder")
 def _claim(name: str, out: Path | None, resume: str, base: Path) -> tuple[FolderChoice, Lease]:
-    """Local, rank 0. The run folder, as it is once no other job writes there, and the claim."""
-    # Worth waiting for is a folder that was named, and that may hold a run.
-    named = resume != "never" and (out is not None or resume != "auto")
-    pace = PACE if named else replace(PACE, patience_s=0.0)
+    """Select the run folder and acquire its lease. Local, rank 0.
+
+    The folder is examined again under the lease, since another job may have written until then.
+    """
+    # Wait for a running owner only if the user named the folder and allows resuming in it.
+    is_explicit = resume != "never" and (out is not None or resume != "auto")
+    timing = PACE if is_explicit else replace(PACE, patience_s=0.0)
     busy: list[Path] = []
     while True:
         choice = choose(name, out, resume, base, busy)
         path = choice.folder.path
         try:
-            lease = take(path.absolute(), say, pace=pace)
+            lease = take(path.absolute(), say, pace=timing)
         except FolderTaken:
             if out is not None or resume != "auto":
                 raise
@@ -156,17 +154,17 @@ def _claim(name: str, out: Path | None, resume: str, base: Path) -> tuple[Folder
 
 
 def _leave(lease: Lease) -> None:
-    """End a claim; a start that failed before its first file of substance leaves no empty run."""
-    run, place = lease.run, lease.run.resolve()
+    """Release the lease, and remove the run folder if the launch failed before writing to it."""
+    run, resolved = lease.run, lease.run.resolve()
     with suppress(OSError):
         names = os.listdir(run)
         if newest(run) == 1 and set(names) <= {"logs", CLAIMS}:
-            # Moved first: whoever claims the folder now makes new ones.
-            unused = place.with_name(f".{place.name}.unused-{os.getpid()}")
+            # Move the entries away first, so that a job that locks the folder now creates new ones.
+            unused = resolved.with_name(f".{resolved.name}.unused-{os.getpid()}")
             unused.mkdir()
-            for name in sorted(names, reverse=True):  # the claim last
+            for name in sorted(names, reverse=True):  # the lease goes last
                 (run / name).rename(unused / name)
             shutil.rmtree(unused, ignore_errors=True)
-            if place != Path.cwd():  # where somebody works
+            if resolved != Path.cwd():  # never remove the working directory
                 run.rmdir()
     lease.release()

@@ -1,4 +1,7 @@
-"""Who has a run folder: a process, its machine and its job. No torch, no MPI."""
+"""Identifies the owner of a run folder's lock: process, machine and job.
+
+Imports no torch or MPI.
+"""
 
 from __future__ import annotations
 
@@ -15,33 +18,36 @@ from hpctrain.runs.bounded_read import read_small
 from hpctrain.runs.status import job_id, start_of
 
 SUCCEEDS = "HPCTRAIN_SUCCEEDS"
-"""Variable with the id of the job that this one continues; job scripts set it."""
+"""The environment variable in which job scripts pass the id of the job that this one continues."""
 
 GONE = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR)
-"""What a file server says of a file that another node removed."""
+"""The errno values that a file server returns for a file that another node has removed."""
 
 
 @dataclass(frozen=True)
 class Holder:
-    """A process that has, had or wants a run folder."""
+    """A process that holds, held or requests a run folder's lock.
+
+    The fields are owner.json's keys.
+    """
 
     token: str
-    """Unlike that of any other start."""
+    """A random id that is unique to this launch."""
     host: str
     machine: str
-    """Boot and process space: where it is equal, process numbers mean the same."""
+    """The boot id and PID namespace. Process ids are comparable only where these are equal."""
     pid: int
     pid_start: int | None
-    """Its start in clock ticks since boot."""
+    """The process's start time in clock ticks since boot."""
     job_id: str | None
     restart: int
-    """How often SLURM has put the job back into the queue."""
+    """The number of times that SLURM has requeued the job."""
     folder: str = ""
-    """Where it writes; "": a release that did not say so."""
+    """The run folder that the process writes to, or "" from a release that did not record it."""
 
     @classmethod
     def this(cls, environment: Mapping[str, str] = os.environ, folder: str = "") -> Holder:
-        """This process. Local."""
+        """Describe the current process as a lock owner, with a new random token. Local."""
         restart = environment.get("SLURM_RESTART_COUNT", "")
         return cls(
             token=uuid.uuid4().hex,
@@ -56,13 +62,12 @@ class Holder:
 
     @classmethod
     def read(cls, path: Path) -> Holder | None:
-        """Who wrote a file with `to_json`; None if there is no such file. Local.
+        """Read a lock owner from a JSON file, or return None if the file does not exist. Local.
 
-        A file that a power cut left empty or damaged names nobody: a holder of whom nothing is
-        known.
+        A file that a power failure left empty or damaged gives `UNKNOWN_OWNER`.
 
         Raises:
-            OSError: it cannot be read.
+            OSError: The file cannot be read.
         """
         try:
             content = json.loads(read_small(path))
@@ -75,7 +80,7 @@ class Holder:
             return UNKNOWN
 
     def to_json(self) -> str:
-        """Local."""
+        """Serialize the lock owner as the content of owner.json. Local."""
         return json.dumps(asdict(self), indent=1) + "\n"
 
     def __str__(self) -> str:
@@ -85,7 +90,7 @@ class Holder:
         return f"process {self.pid} on {self.host}{job}"
 
     def alive(self) -> bool | None:
-        """Whether its process lives; None if that cannot be seen from here. Local."""
+        """Return whether the owner's process is alive, or None if this host cannot check. Local."""
         if not self.machine or self.pid_start is None:
             return None
         if (self.host, self.machine) != (socket.gethostname(), _machine()):
@@ -93,10 +98,10 @@ class Holder:
         return start_of(self.pid) == self.pid_start
 
     def continued_by(self, other: Holder, environment: Mapping[str, str] = os.environ) -> bool:
-        """Whether `other`, this process, is the same job started again, or its successor. Local.
+        """Return True if `other`, the current process, is this job's restart or successor. Local.
 
-        PBS does not count reruns. Two starts inside one of its jobs have the same first node, where
-        it is seen that the other lives.
+        PBS does not count reruns. But two launches within one PBS job share its first node, where
+        the owner's process can be checked; so the same job id on another machine means a rerun.
         """
         if self.job_id is None:
             return False
@@ -109,10 +114,11 @@ class Holder:
 
 
 UNKNOWN = Holder("", "an unknown host", "", 0, None, None, 0)
-"""Of whom a file that is gone or damaged cannot tell."""
+"""The placeholder for an owner whose owner.json is missing or damaged."""
 
 
 def _machine() -> str:
+    """Return this machine's boot id and PID namespace as one string, or "" if unavailable."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot} {os.readlink('/proc/self/ns/pid')}"

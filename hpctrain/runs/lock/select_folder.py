@@ -1,4 +1,4 @@
-"""Which run folder a start uses: a new one, or one to continue. Local, on rank 0 alone."""
+"""Selects the run folder for a launch: a new one, or one to resume. Runs on rank 0 only."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from hpctrain.runs.run_folder import RunFolder, cannot_write, log_path
 from hpctrain.runs.status import Status, is_running, read_status
 
 RUNS = Path("runs")
-"""The folder of runs that have no `--out`."""
+"""The parent folder of the runs that are launched without `--out`."""
 
 
 @dataclass(frozen=True)
 class FolderChoice:
-    """The folder a start uses."""
+    """The run folder selected for a launch, and whether the run resumes there."""
 
     folder: RunFolder
     resumes: bool
-    """Whether it holds a checkpoint to continue from (not verified yet)."""
+    """True if the folder holds a checkpoint to resume from, which is not verified yet."""
     note: str
-    """One sentence for the person who started the run."""
+    """A one-line description of the choice, for the user."""
 
 
 def choose(
@@ -37,24 +37,26 @@ def choose(
     base: Path = RUNS,
     busy: Collection[Path] = (),
 ) -> FolderChoice:
-    """Choose and create the run folder. Local: rank 0 only, the caller broadcasts the result.
+    """Select the run folder from `--out` and `--resume`, and create it if needed. Local, rank 0.
 
-    Another job may have the folder: whoever claims it (lease.py) chooses again under the claim.
+    The caller broadcasts the result. Another job may still be using the folder, so the caller
+    acquires the lease (lease.py) and then selects again.
 
     Args:
-        name: names a new folder `base/name-NNN` (next free number).
-        out: `--out`.
-        resume: "never": a new run, also where one failed before its first step. "auto": continues
-            `out`, or without it the newest `base/name-NNN` that is not complete, not running, and
-            has a checkpoint; else a new run. Otherwise a run folder to continue.
-        base: where numbered folders are.
-        busy: those that living jobs have; "auto" passes them over.
+        name: A new folder is called `base/name-NNN`, with the next free number.
+        out: The value of `--out`.
+        resume: "never" starts a new run, also in a folder whose run failed before its first step.
+            "auto" resumes `out`, or without it the newest `base/name-NNN` that has a checkpoint and
+            is neither complete nor running; else it starts a new run. Any other value is a run
+            folder to resume.
+        base: The parent of the numbered folders.
+        busy: Folders that running jobs hold; "auto" skips them.
 
     Raises:
-        UsageError: the folder does not fit `resume`, or a run of a release without claims is
+        UsageError: The folder does not match `resume`, or a run of a release without leases is
             still running in it.
-        NewerFormat: a newer hpctrain wrote it.
-        WriteError: the folder cannot be created.
+        NewerFormatError: A newer hpctrain wrote the folder.
+        WriteError: The folder cannot be created.
     """
     if resume not in ("auto", "never"):
         return _continue_named(Path(resume), out)
@@ -63,67 +65,71 @@ def choose(
         if old is not None:
             return _opened(old, True, f"continues {old}")
         new = _create_numbered(name, base)
-        why = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
-        return FolderChoice(RunFolder(new), False, f"new run {new}{why}")
+        hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
+        return FolderChoice(RunFolder(new), False, f"new run {new}{hint}")
     try:
-        taken = out.exists() and (not out.is_dir() or any(map(_is_content, os.listdir(out))))
+        occupied = out.exists() and (not out.is_dir() or any(map(_is_content, os.listdir(out))))
     except OSError as error:
         raise cannot_write(out, error) from None
-    if taken and not _is_run(out):
-        raise UsageError(f"--out {out}: exists and is no run folder; give a new or empty one")
-    if taken and resume == "never" and not _failed_at_start(out):
+    if occupied and not _is_run(out):
+        raise UsageError(f"--out {out}: exists and is not a run folder; give a new or empty one")
+    if occupied and resume == "never" and not _failed_at_start(out):
         raise UsageError(
             f"--out {out}: already holds a run; continue it with --resume auto, or give another "
             "folder (or remove this one)"
         )
-    if taken and has_checkpoint(out):
+    if occupied and has_checkpoint(out):
         return _opened(out, True, f"continues {out}")
-    if taken and _has_saved(out):
+    if occupied and _has_saved(out):
         raise UsageError(
-            f"--out {out}: the checkpoints of this run are gone, so nothing can go on from there; "
+            f"--out {out}: the checkpoints of this run are gone, so it cannot be resumed; "
             "give a new folder, or remove this one"
         )
-    _create(out)
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise cannot_write(out, error) from None
     return _opened(out, False, f"new run {out}")
 
 
 def _is_content(name: str) -> bool:
-    """Return whether a folder with this entry is not empty: file managers leave hidden files."""
+    """Return True unless a folder entry is hidden, a file manager's file or the lease folder."""
     return not name.startswith(".") and name.lower() not in (CLAIMS, "thumbs.db", "desktop.ini")
 
 
 def has_checkpoint(path: Path) -> bool:
-    """Whether a run folder holds a complete checkpoint, not verified. Local."""
+    """Return True if the run folder holds a complete checkpoint, without verifying it. Local."""
     folders = manifest.checkpoints(path / "checkpoints")
     return any((folder / manifest.MANIFEST).exists() for folder in folders)
 
 
 def _has_saved(path: Path) -> bool:
-    """Whether a run without checkpoints once had some; a complete one may have saved none."""
-    record = RunFolder(path).metrics
-    if record.exists():
-        return any(b'"ok": true' in line for _, line in newest_first(record, b'"checkpoint"'))
-    status = read_status(path)  # a script's own loop has no record, and saves at its end
+    """Return True if the run once wrote a checkpoint. A completed run may have written none."""
+    metrics_path = RunFolder(path).metrics
+    if metrics_path.exists():
+        return any(b'"ok": true' in line for _, line in newest_first(metrics_path, b'"checkpoint"'))
+    status = read_status(path)  # a custom loop may log no metrics, but checkpoints at its end
     return status is not None and status.state in ("complete", "stopped") and status.step > 0
 
 
 def _is_run(path: Path) -> bool:
-    # A start that was killed right after its claim can be continued all the same. Checkpoints alone
-    # are what a backup keeps, or a save leaves of a folder that was removed.
-    marks = (path / "status.json", path / "config.toml", log_path(path, 0))
-    return any(mark.exists() for mark in marks) or newest(path) > 0 or has_checkpoint(path)
+    # A lease alone counts: the launch may have been killed right after locking. So do checkpoints
+    # alone: they remain of a backup, or of a folder that was removed during a checkpoint write.
+    markers = (path / "status.json", path / "config.toml", log_path(path, 0))
+    return any(marker.exists() for marker in markers) or newest(path) > 0 or has_checkpoint(path)
 
 
 def _failed_at_start(path: Path) -> bool:
-    """Whether a run ended with an error before its first step: the corrected one may go there."""
+    """Return True if the run failed before its first step, so a new run may reuse the folder."""
     status = read_status(path)
     failed = status is not None and (status.state, status.step) == ("failed", 0)
     return failed and not has_checkpoint(path)
 
 
 def _continue_named(path: Path, out: Path | None) -> FolderChoice:
+    """Select the run folder that `--resume PATH` names, after checking that it has a checkpoint."""
     if out is not None and out.resolve() != path.resolve():
-        raise UsageError(f"--resume {path} continues in that folder; leave --out {out} away")
+        raise UsageError(f"--resume {path} continues in that folder; omit --out {out}")
     if not path.is_dir() or not has_checkpoint(path):
         raise UsageError(
             f"--resume {path}: not a run folder with a checkpoint; give the folder that holds "
@@ -133,24 +139,26 @@ def _continue_named(path: Path, out: Path | None) -> FolderChoice:
 
 
 def _opened(path: Path, resumes: bool, note: str) -> FolderChoice:
+    """Build the choice with the next attempt number; reject a running run that has no lease."""
     status = read_status(path)
     if status and _guards(status):
         raise UsageError(
             f"{path}: this run is still running (process {status.pid} on {status.host}); stop it "
             f"with `hpctrain stop {path}`, or give another folder with --out"
         )
-    # Without a status its claims count the starts: temporary files of a dead one keep their names.
+    # Without status.json, count leases: a dead attempt's temporary file names must not be reused.
     attempt = status.attempt + 1 if status else max(newest(path), 1)
-    again = f", attempt {attempt}" if attempt > 1 else ""
-    return FolderChoice(RunFolder(path, attempt), resumes, note + again)
+    suffix = f", attempt {attempt}" if attempt > 1 else ""
+    return FolderChoice(RunFolder(path, attempt), resumes, note + suffix)
 
 
 def _guards(status: Status) -> bool:
-    """Whether status.json alone says that a run is going on: its release made no claims."""
+    """Return True if status.json shows a running process of a release that took no leases."""
     return status.format is None and bool(is_running(status))
 
 
 def _numbered(name: str, base: Path) -> list[tuple[int, Path]]:
+    """Return the number and path of every `base/name-NNN` folder, highest number first."""
     pattern = re.compile(re.escape(name) + r"-(\d{3,})")
     paths = base.iterdir() if base.is_dir() else ()
     matches = [(pattern.fullmatch(path.name), path) for path in paths]
@@ -168,8 +176,8 @@ def newest_unfinished(name: str, base: Path, busy: Collection[Path] = ()) -> Pat
 
 
 def _create_numbered(name: str, base: Path) -> Path:
-    taken = _numbered(name, base)
-    number = taken[0][0] + 1 if taken else 1
+    existing = _numbered(name, base)
+    number = existing[0][0] + 1 if existing else 1
     while True:
         path = base / f"{name}-{number:03d}"
         try:
@@ -178,15 +186,8 @@ def _create_numbered(name: str, base: Path) -> Path:
         except FileExistsError:
             if not base.is_dir():
                 raise UsageError(f"{base}: is not a folder; give a place with --out") from None
-            number += 1  # another start took it between our look and now
+            number += 1  # another launch created it after the listing
         except OSError as error:
             raise cannot_write(path, error) from None
         else:
             return path
-
-
-def _create(path: Path) -> None:
-    try:
-        path.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise cannot_write(path, error) from None

@@ -1,1 +1,1 @@
-"""What a run leaves in its folder while it goes on: lines, decisions, status."""
+"""Logging during a run: metrics.jsonl, batch_plan.jsonl, TensorBoard and status updates."""

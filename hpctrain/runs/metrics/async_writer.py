@@ -1,4 +1,4 @@
-"""Rank 0's file work, done beside the training: no step waits for a slow file system."""
+"""A background thread for rank 0's file writes, so that no step waits for a slow file system."""
 
 from __future__ import annotations
 
@@ -12,34 +12,35 @@ from hpctrain.runs.io_timeout import ended, until
 log = logging.getLogger(__name__)
 
 Work = Callable[[], None]
-_WHAT = "writing the record, the status and the like"
+_WHAT = "writing the metrics and status files"
 
 Ask = Callable[[Work], None]
-"""Has a piece of work done, soon or at once."""
+"""A function that schedules a write task, in a background thread or immediately."""
 
 
 def at_once(work: Work) -> None:
-    """Local. Do the work now: for who has no `Writer`."""
+    """Run a write task immediately; the fallback if there is no `BackgroundWriter`. Local."""
     work()
 
 
 class Writer:
-    """Does pieces of work one after the other, in the order asked for, in a thread of its own.
+    """Runs write tasks in a background thread, one at a time, in the order of submission.
 
-    Work is a function that writes all there is to write; asked for again before it began, it is
-    done once. So what waits here is bounded by the number of such functions, and each of them
-    bounds what it holds. Use it in a `with` block: leaving it waits until all is done.
+    A task is a function that writes everything its owner has pending. If it is submitted again
+    before it starts, it runs once. So the queue is bounded by the number of such functions, and
+    each of them bounds its own buffer. Use it as a context manager: leaving the block waits for all
+    tasks.
 
     Args:
-        hold: Called before each piece. Where it raises, the piece is left out, since nothing may be
-            written then; it is done when it is asked for the next time.
+        check_lease: Called before each task. If it raises, nothing may be written, so the task is
+            skipped until it is submitted again.
     """
 
     def __init__(self, hold: Work) -> None:
         self._hold = hold
         self._asked: dict[Work, None] = {}
         self._given = 0
-        """How often something was asked for, and up to which of these all is done."""
+        """The number of submissions so far. `_n_finished` counts those that are complete."""
         self._done = 0
         self._closing = False
         self._error: Exception | None = None
@@ -48,30 +49,30 @@ class Writer:
         # Daemon: a run that dies of an error must not wait for a slow disk.
         self._thread = threading.Thread(target=self._run, name="writer", daemon=True)
 
-    def ask(self, work: Work) -> None:
-        """Have `work` done. Local, any thread; never waits for a file.
+    def ask(self, task: Work) -> None:
+        """Queue a write task without waiting for any file I/O. Local, any thread.
 
         Raises:
-            Exception: what an earlier piece of work raised.
+            Exception: The exception of an earlier task.
         """
         with self._changed:
-            self._asked[work] = None
+            self._asked[task] = None
             self._given += 1
             self._changed.notify_all()
         self._tell()
 
     def wait(self) -> None:
-        """Return when all that was asked for until now is done. Local, any other thread.
+        """Block until all tasks submitted so far have run. Local, any thread but the worker.
 
         Raises:
-            Exception: what a piece of work raised.
-            WriteError: the file system does not answer.
+            Exception: The exception of a task.
+            WriteError: The file system does not respond.
         """
-        given = self._given
+        n_submitted = self._given
 
-        def done(within_s: float) -> bool:
+        def done(timeout_s: float) -> bool:
             with self._changed:
-                return self._changed.wait_for(lambda: self._done >= given, within_s)
+                return self._changed.wait_for(lambda: self._done >= n_submitted, timeout_s)
 
         until(done, _WHAT)
         self._tell()
@@ -98,25 +99,25 @@ class Writer:
                 self._changed.wait_for(lambda: self._asked or self._closing)
                 if not self._asked:
                     return
-                asked, self._asked, given = self._asked, {}, self._given
-            for work in asked:
-                self._do(work)
+                tasks, self._asked, n_submitted = self._asked, {}, self._given
+            for task in tasks:
+                self._do(task)
             with self._changed:
-                self._done = given
+                self._done = n_submitted
                 self._changed.notify_all()
 
-    def _do(self, work: Work) -> None:
+    def _do(self, task: Work) -> None:
         try:
             self._hold()
         except OSError as error:
             if not self._warned:
-                log.warning("the run folder's claim is not renewed: %s; data wait", reason(error))
+                log.warning("the lease is not renewed: %s; writes are postponed", reason(error))
             self._warned = True
             return
-        except Exception as error:  # the loop must hear of it
+        except Exception as error:  # raised again in the training loop
             self._error = error
             return
         try:
-            work()
+            task()
         except Exception as error:  # likewise
             self._error = self._error or error

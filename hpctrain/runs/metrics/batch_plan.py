@@ -1,8 +1,8 @@
-"""batch_plan.jsonl: a JSON line per decision of the batch policy, enough to repeat the run.
+"""Writes batch_plan.jsonl: one JSON line per decision of the batch policy, enough to replay a run.
 
-Every line has `step` and `samples` (before the step it is for), `batch_global`, `lr_gain` (what the
-step size is multiplied by), `reason` and `format`; the numbers behind it follow. `[batch] kind =
-"replay"` reads it.
+Every line has `step` and `samples` (both before the step that it applies to), `batch_global`,
+`lr_gain` (the factor on the learning rate), `reason` and `format`, followed by the statistics
+behind the decision. `[batch] kind = "replay"` reads the file.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from hpctrain.runs.metrics.jsonl import JsonLines
 
 
 class Plan(JsonLines):
-    """Appends to batch_plan.jsonl; rank 0 only. Use it in a `with` block.
+    """Appends batch-size decisions to batch_plan.jsonl. A context manager for rank 0 only.
 
     Args:
         path: The file.
-        step: Where this attempt starts. Lines of that step and later are cut off: it is decided
-            anew, and alike.
-        ask, hold: As in `JsonLines`.
+        step: The step at which this attempt starts. Lines from that step on are removed, because
+            the policy makes the same decisions again.
+        submit, check_lease: See `JsonlWriter`.
 
     Raises:
-        WriteError: the file cannot be written.
+        WriteError: The file cannot be written.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class Plan(JsonLines):
         reason: str,
         facts: Mapping[str, float | bool | str | None],
     ) -> None:
-        """Append a line. Local."""
-        decided = {"step": step, "samples": samples, "batch_global": batch_global}
-        decided["format"] = FORMATS["batch_plan.jsonl"]
-        self.append(decided | {"lr_gain": lr_gain, "reason": reason} | dict(facts))
+        """Append one decision of the batch policy, with the statistics behind it. Local."""
+        line = {"step": step, "samples": samples, "batch_global": batch_global}
+        line["format"] = FORMATS["batch_plan.jsonl"]
+        self.append(line | {"lr_gain": lr_gain, "reason": reason} | dict(facts))

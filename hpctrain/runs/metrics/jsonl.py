@@ -1,7 +1,6 @@
-"""Files of JSON lines that grow while a run goes on: complete lines, in step order, each step once.
+"""Append-only JSON lines files: only complete lines, in step order, and each step once.
 
-A number that is inf or NaN is null, since JSON has no such numbers, and its text stands under
-`non_finite`.
+JSON has no inf or NaN, so such a value is written as null, with its text under `non_finite`.
 """
 
 from __future__ import annotations
@@ -29,28 +28,28 @@ log = logging.getLogger(__name__)
 
 Line = dict[str, Any]
 MEASURED = ("loss", "rmse", "accuracy")
-"""What an evaluation says of a model: its loss, and what the task has beside it."""
+"""The built-in evaluation metrics: the loss, and rmse or accuracy depending on the task."""
 Lines = TypeVar("Lines", bound="JsonLines")
 
 _PENDING_LINES = 50_000
 
 
 class JsonLines:
-    """Appends lines to a file; rank 0 only. Use it in a `with` block.
+    """Appends lines to a JSON lines file. A context manager for rank 0 only.
 
-    Each line is flushed to the operating system. While the disk is full, or slow, lines (the last
-    50,000) wait in memory and are written as soon as there is room.
+    Each line is flushed to the operating system. While the disk is full or slow, the last 50,000
+    lines are buffered in memory and written as soon as possible.
 
     Args:
-        path: the file.
-        step: where this attempt starts: 0, or the step of the checkpoint it continues from. Lines
-            of later steps are cut off.
-        ask: has lines written, by a `Writer` beside the training; by default at once.
-        hold: called before a file that this object did not make is written or replaced; raises if
-            another job has the run folder.
+        path: The file.
+        step: The step at which this attempt starts: 0, or that of the checkpoint it resumes from.
+            Lines of later steps are removed.
+        submit: Schedules the writes, on a `BackgroundWriter` or by default immediately.
+        check_lease: Called before writing to or replacing a file that this object did not create.
+            Raises if another job holds the run folder.
 
     Raises:
-        WriteError: the file cannot be written.
+        WriteError: The file cannot be written.
     """
 
     def __init__(
@@ -64,18 +63,18 @@ class JsonLines:
         self._lost = 0
         self._warned = False
         try:
-            self.cut_lines = _cut(path.resolve(), step, hold)
+            _cut(path.resolve(), step, hold)
             self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
         except OSError as error:
             raise cannot_write(path, error) from None
 
     def append(self, line: Line) -> None:
-        """Have a line written. Local."""
+        """Buffer one line as JSON, and schedule its write to the file. Local."""
         self._keep([], to_json(line).encode() + b"\n")
         self._ask(self.write_pending)
 
     def write_pending(self) -> None:
-        """Write the lines that wait, or keep them if there is no room. Local, one thread."""
+        """Write the buffered lines to the file, or keep them if that fails. Local, one thread."""
         with self._lock:
             lines, self._pending = self._pending, []
         if not lines:
@@ -86,7 +85,7 @@ class JsonLines:
             before = os.fstat(self._file).st_size
             written = os.write(self._file, block)
             if written < len(block):
-                # A disk that fills up takes a part: half a line must not stay.
+                # A full disk causes a partial write. Roll it back, so that no half line remains.
                 os.ftruncate(self._file, before)
                 raise OSError(28, os.strerror(28), str(self.path))
         except OSError as error:
@@ -98,7 +97,7 @@ class JsonLines:
             self._warned = False
 
     def sync(self) -> None:
-        """Write the lines that wait, and flush the file to the disk. Local, one thread."""
+        """Write the buffered lines and fsync the file. Local, one thread."""
         self.write_pending()
         try:
             os.fsync(self._file)
@@ -106,10 +105,10 @@ class JsonLines:
             log.warning("%s: %s", self.path, reason(error))
 
     def close(self) -> None:
-        """Flush to the disk and close. Local.
+        """Flush the buffered lines to the disk and close the file. Local.
 
         Raises:
-            WriteError: there are lines that could not be written.
+            WriteError: Some lines could not be written.
         """
         if self._file < 0:
             return
@@ -124,56 +123,56 @@ class JsonLines:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, ClaimLost):
-            self._pending = []  # the file is another job's now
+            self._pending = []  # the file now belongs to another job
         try:
             self.close()
         except WriteError as unwritten:
             if error is None:
                 raise
-            log.warning("%s", unwritten)  # beside what ended the run
+            log.warning("%s", unwritten)  # do not mask the error that ended the run
 
     def _keep(self, first: list[bytes], *last: bytes) -> None:
+        """Add `first` before and `last` after the buffered lines; drop the oldest if too many."""
         with self._lock:
             pending = self._pending
             pending[:0] = first
             pending += last
-            if more := max(len(pending) - _PENDING_LINES, 0):
-                del pending[:more]
-                self._lost += more
+            if excess := max(len(pending) - _PENDING_LINES, 0):
+                del pending[:excess]
+                self._lost += excess
 
 
 def to_json(line: Line) -> str:
-    """A line as JSON text: inf and NaN become null, their names go under `non_finite`. Local."""
-    odd: dict[str, str] = {}
-    finite = {key: _finite(value, key, odd) for key, value in line.items()}
-    return json.dumps({**finite, "non_finite": odd} if odd else finite, allow_nan=False)
+    """Serialize a line as JSON, with inf and NaN as null and listed under `non_finite`. Local."""
+    replaced: dict[str, str] = {}
+    finite = {key: _finite(value, key, replaced) for key, value in line.items()}
+    return json.dumps({**finite, "non_finite": replaced} if replaced else finite, allow_nan=False)
 
 
-def _finite(value: Any, name: str, odd: dict[str, str]) -> Any:
-    """The value, with null for inf and NaN, also inside dictionaries; what they were, in `odd`."""
+def _finite(value: Any, name: str, replaced: dict[str, str]) -> Any:
+    """Replace inf and NaN with None, also in nested dictionaries, and list them in `replaced`."""
     if isinstance(value, dict):
-        return {key: _finite(inner, f"{name}.{key}", odd) for key, inner in value.items()}
+        return {key: _finite(inner, f"{name}.{key}", replaced) for key, inner in value.items()}
     if isinstance(value, float) and not math.isfinite(value):
-        odd[name] = str(value)
+        replaced[name] = str(value)
         return None
     return value
 
 
 def read(path: Path) -> Iterator[Line]:
-    """The lines of a record, in order, without an incomplete last line. Local.
+    """Yield the parsed lines of a JSON lines file, skipping incomplete and damaged ones. Local.
 
     Raises:
-        OSError: the file is missing or cannot be read.
+        OSError: The file is missing or cannot be read.
     """
     with open_file(path) as file:
         for raw in read_lines(file):
-            line = parse(raw)
-            if line is not None:
+            if (line := parse(raw)) is not None:
                 yield line
 
 
 def parse(raw: bytes) -> Line | None:
-    """A line of a file; None if it is incomplete or damaged. Local."""
+    """Parse one line of a JSON lines file; return None if it is incomplete or damaged. Local."""
     if not raw.endswith(b"\n"):
         return None
     try:
@@ -183,19 +182,18 @@ def parse(raw: bytes) -> Line | None:
     return line if isinstance(line, dict) and isinstance(line.get("step", 0), int) else None
 
 
-def _cut(path: Path, step: int, hold: Work) -> int:
-    """Drop lines of steps after `step`, and damaged ones among them; how many.
+def _cut(path: Path, step: int, check_lease: Work) -> None:
+    """Remove the lines of steps after `step`, and any damaged lines among them.
 
-    What is kept goes to a new file. A node that was out of reach may still hold lines of the old
-    one, and sends them when it is back: to a file that nobody reads any more.
+    The remaining lines are copied to a new file. A node that was unreachable may still have cached
+    writes to the old file; when it returns, they go to a file that nobody reads.
     """
     if not path.exists():
-        return 0
-    dropped, end = 0, path.stat().st_size
+        return
+    end = path.stat().st_size
     for start, raw in newest_first(path):
         line = parse(raw)
         if line is not None and line.get("step", 0) <= step:
             break
-        dropped, end = dropped + 1, start
-    copy_durably(path, end, hold)
-    return dropped
+        end = start
+    copy_durably(path, end, check_lease)

@@ -5,21 +5,22 @@ from __future__ import annotations
 from hpctrain.runs.text_escaping import one_line
 
 MAX_NAMES = 10_000
-"""Different names in one launch of a run."""
+"""The maximum number of distinct metric names in one launch of a run."""
 MAX_NAME_LENGTH = 500
-"""Characters."""
+"""The maximum length of a metric name, in characters."""
 
 
 class MetricNames:
-    """Admits metric names up to the limits. All methods are local.
+    """Limits the length and number of user-defined metric names. All methods are local.
 
-    A refusal is a warning, since an error would cost the training since the last checkpoint.
+    A rejected name causes a warning, since an error would lose the training since the last
+    checkpoint.
     """
 
     def __init__(self) -> None:
         self._admitted: dict[str, str] = {}
         self._warnings: dict[str, str] = {}
-        """The first warning for each limit; "" once it has been taken."""
+        """The first warning for each limit, or "" once `pop_warnings` has returned it."""
 
     def admit(self, name: str) -> str | None:
         """Return the name with control characters as symbols, or None if it exceeds a limit."""
@@ -45,11 +46,11 @@ class MetricNames:
 
     @property
     def has_warnings(self) -> bool:
-        """Whether `take_warnings` would return any."""
+        """True if there are new warnings about rejected metric names."""
         return any(self._warnings.values())
 
     def take_warnings(self) -> dict[str, str]:
-        """Return the new warnings by limit; each limit gives at most one."""
+        """Return and clear the new warnings about rejected names, at most one per limit."""
         new = {limit: text for limit, text in self._warnings.items() if text}
         self._warnings = dict.fromkeys(self._warnings, "")
         return new

@@ -1,4 +1,4 @@
-"""Reads a file of lines from its end, so that the length of a run's record costs nothing."""
+"""Reads a file's lines from the end, so that finding recent metrics is fast in a long log."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ _BLOCK_BYTES = 1 << 17
 
 
 def newest_first(
-    path: Path, word: bytes = b"", last_bytes: int | None = None
+    path: Path, substring: bytes = b"", last_bytes: int | None = None
 ) -> Iterator[tuple[int, bytes]]:
-    """Where a line starts, and the line with its line break; the last line first. Local.
+    """Yield the byte offset and content of each line of a file, from the last to the first. Local.
 
-    With `word` only the lines that contain it, which is much faster where they are rare; with
-    `last_bytes` only the end of the file, of that size or up to a block more.
+    Lines include their line break. With `substring`, only lines that contain it are yielded, which
+    is much faster if they are rare. With `last_bytes`, only that much of the file's end is read, or
+    up to one block more.
 
     Raises:
-        OSError: the file is missing or cannot be read.
+        OSError: The file is missing or cannot be read.
     """
     with open_file(path) as file:
         unread = file.seek(0, io.SEEK_END)
@@ -32,16 +33,16 @@ def newest_first(
             file.seek(unread)
             block = file.read(size) + rest
             # Up to its first line break a block holds the end of a line that starts before it.
-            begun = block.find(b"\n") + 1 if unread else 0
-            if unread and not begun:
+            first_line_start = block.find(b"\n") + 1 if unread else 0
+            if unread and not first_line_start:
                 require_short_line(file, len(block))
                 rest = block
                 continue
-            rest = block[:begun]
-            if word not in block:
+            rest = block[:first_line_start]
+            if substring not in block:
                 continue
             start = unread + len(block)
-            for line in reversed(io.BytesIO(block[begun:]).readlines()):
+            for line in reversed(io.BytesIO(block[first_line_start:]).readlines()):
                 start -= len(line)
-                if word in line:
+                if substring in line:
                     yield start, line

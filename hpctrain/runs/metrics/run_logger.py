@@ -1,7 +1,7 @@
-"""What a run tells: its record, its status file, its display. Rank 0 writes; the others hold none.
+"""Reports a run's events to metrics.jsonl, status.json, TensorBoard and the progress display.
 
-Seconds and bytes reach a line one step late: they travel with the next step's control message, so
-that telling them costs no message of their own.
+Only rank 0 writes. Timings and byte counts are logged one step late: they are all-reduced with the
+next step's control message, so that logging needs no collective of its own.
 """
 
 from __future__ import annotations
@@ -42,18 +42,18 @@ _LAST_WORD_S = 5.0
 
 
 class Journal:
-    """Tells a run's steps, evaluations, checkpoints and end. All methods are local.
+    """Logs a run's steps, evaluations, checkpoints and final status. All methods are local.
 
     Args:
-        progress: Shows; nothing on ranks other than 0.
-        size: Number of ranks.
-        every_steps: Steps between two recorded lines.
-        run_folder: None on a dry run.
-        recorder: On rank 0; None on others and on a dry run.
-        plan: Likewise.
-        tensorboard: On rank 0 where asked for.
-        writer: Writes what these four are told, beside the training.
-        rank: Whose journal it is.
+        progress: The console display, which shows nothing on ranks other than 0.
+        size: The world size.
+        every_steps: The number of steps between two logged step lines.
+        run_folder: None in a dry run.
+        recorder: Writes metrics.jsonl on rank 0. None on other ranks and in a dry run.
+        plan: Writes batch_plan.jsonl on rank 0. None on other ranks and in a dry run.
+        tensorboard: Writes TensorBoard events on rank 0, if enabled.
+        writer: The background thread that performs the writes of these four.
+        rank: This process's rank.
     """
 
     def __init__(
@@ -79,46 +79,46 @@ class Journal:
         self._writer = writer
         self._ended = False
         self._best: Mapping[str, Tensor] = {}
-        """The best model, until it is on disk."""
+        """The best model's tensors, until they are on disk."""
         self._best_changes = threading.Lock()
         self._best_error = 0
-        """Number of the error that kept it from there."""
+        """The errno of the last failure to write the best model."""
         self._told = Sums()
-        """As of the last step line."""
+        """The all-reduced sums at the time of the last step line."""
         self._latest: dict[str, object] = {}
-        """What the last step said of itself."""
+        """The last step's local fields: learning rate, batch size and the methods' metrics."""
         self._unwritten: Sums | None = None
-        """What was heard after it, until it has a line."""
+        """The newest all-reduced sums, until they have been logged."""
         self._steps = 0
         self._totals: dict[str, float] = {}
-        """Of the earlier attempts; on rank 0, after `load_totals`."""
+        """The totals of the earlier attempts; set on rank 0 by `load_totals`."""
         self._config = ""
-        """Of a run that continues, until it has made a step with it."""
+        """A resumed run's configuration text, until the run has taken a step with it."""
         self._changed: Sequence[str] = ()
 
     @property
     def folder(self) -> Path | None:
-        """The run folder; None on a dry run."""
+        """The run folder's path, relative to the working directory if possible.
+
+        None in a dry run.
+        """
         return shortest_path(self._run_folder.path) if self._run_folder else None
 
     def resume(
         self, clock: Reached, checkpoint: VerifiedCheckpoint, config: str, changed: Sequence[str]
     ) -> None:
-        """The run continues from `checkpoint`.
+        """Log that the run resumes from a checkpoint, and which newer ones were rejected.
 
         Args:
-            clock: As it was then.
-            checkpoint: The one that was found.
-            config: The text of config.toml from the next step on.
-            changed: In what that differs from the settings so far, in words.
+            clock: The progress at the checkpoint.
+            checkpoint: The checkpoint that was loaded.
+            config: The text to write to config.toml after the next step.
+            changed: Descriptions of the settings that differ from the previous attempt's.
         """
-        for refusal in checkpoint.refused:
-            self.note(clock, f"checkpoint {refusal.name} is not used: {refusal.reason}")
-        self.note(
-            clock,
-            f"continues after step {clock.step} from {checkpoint.path.name}, "
-            f"written by {checkpoint.size} rank(s)",
-        )
+        for entry in checkpoint.refused:
+            self.note(clock, f"checkpoint {entry.name} is not used: {entry.reason}")
+        source = f"{checkpoint.path.name}, written by {checkpoint.size} rank(s)"
+        self.note(clock, f"continues after step {clock.step} from {source}")
         self._config, self._changed = config, changed
 
     def step(
@@ -134,20 +134,20 @@ class Journal:
         regulariser: dict[str, float],
         noise: Callable[[], Mapping[str, float | None]],
     ) -> None:
-        """A step is done.
+        """Report a finished step: log its metrics if due, and update the display and status.json.
 
         Args:
-            clock: With the step counted.
-            sums: What all ranks said since the last time, seconds and bytes up to the step before;
-                None where nothing new was heard.
-            batch_global: Samples of the step over all ranks.
-            passes: Micro-batches of this rank.
-            lr: Its step size.
-            source: Of the bytes.
-            exchange: The exchange's own numbers.
-            sync: The rules' own numbers.
-            regulariser: The regularisers' own numbers.
-            noise: Gives those of the gradient noise; asked for a line that is written.
+            clock: The progress, including this step.
+            sums: The newly all-reduced statistics, with timings and bytes up to the previous step.
+                None if no all-reduce has completed since the last call.
+            batch_global: The step's samples over all ranks.
+            passes: This rank's number of micro-batches.
+            lr: The step's learning rate.
+            source: The origin of the byte counts.
+            exchange: The gradient exchange's metrics.
+            sync: The sync rules' metrics.
+            regulariser: The regularizers' metrics.
+            noise: Returns the gradient noise metrics. Called only if a line is written.
         """
         if self._config:
             self._tell_settings(clock)
@@ -169,7 +169,7 @@ class Journal:
         self.running(clock)
 
     def line(self, clock: Reached, **fields: object) -> None:
-        """A step's line with these fields: of a loop of one's own."""
+        """Write a step line with the given fields to metrics.jsonl, for a custom training loop."""
         self._write("step", clock, **fields)
 
     def last_step(
@@ -178,16 +178,16 @@ class Journal:
         sums: Sums | None,
         noise: Callable[[], Mapping[str, float | None]],
     ) -> None:
-        """The run ends early after the last `step`, which has a line like any last one.
+        """Log the metrics of the last step when the run stops early.
 
-        `sums` are what was said in its steps and not heard before; `noise` as in `step`.
+        `sums` holds the statistics not yet passed to `log_step`; `noise` is the same as there.
         """
         if self._steps:
             self._unwritten = sums or self._unwritten
             self._write_step(clock, noise)
 
     def _write_step(self, clock: Reached, noise: Callable[[], Mapping[str, float | None]]) -> None:
-        """The line of what was heard last, unless it has one."""
+        """Write a step line from the newest all-reduced sums, unless they are already logged."""
         sums, self._unwritten = self._unwritten, None
         if self._recorder and sums and sums.samples:
             self._write(
@@ -201,7 +201,7 @@ class Journal:
             )
 
     def decision(self, clock: Reached, decision: Decision, *, tell: bool) -> None:
-        """The batch policy decided on the next step. With `tell` the display says so too."""
+        """Append a batch-size decision to batch_plan.jsonl; with `announce`, also log a note."""
         if self._plan:
             self._plan.write(
                 step=clock.step,
@@ -222,11 +222,11 @@ class Journal:
         metrics: Mapping[str, float] | None = None,
         best: Mapping[str, object] | None = None,
     ) -> None:
-        """An evaluation is done; with numbers of the user's own, and the best one so far."""
+        """Log an evaluation's results, with user-defined metrics and the best value so far."""
         self._write("eval", clock, **results, eval_s=eval_s, metrics=metrics or None, **best or {})
 
     def keep_best(self, tensors: Mapping[str, Tensor]) -> None:
-        """Have the model of the best evaluation written; `tensors` stay as they are."""
+        """Schedule writing `tensors` to best.safetensors. The caller must not modify them later."""
         if self._run_folder and self._recorder:
             with self._best_changes:
                 self._best = tensors
@@ -249,7 +249,7 @@ class Journal:
                 self._best = {}
 
     def checkpoint(self, clock: Reached, outcome: SaveOutcome | None) -> None:
-        """A save ended, if `outcome` is not None."""
+        """Log the outcome of a finished checkpoint to metrics.jsonl. Does nothing for None."""
         if outcome is not None:
             self._write(
                 "checkpoint",
@@ -263,17 +263,18 @@ class Journal:
             )
 
     def note(self, clock: Reached, text: str) -> None:
-        """A remark for the record, the log and the display."""
+        """Write a text message to metrics.jsonl, the log file and the progress display."""
         self._write("note", clock, text=text)
         log.info("%s", text)
 
     def warn(self, clock: Reached, text: str) -> None:
-        """Record a warning, and print it whatever the display is."""
+        """Write a warning to metrics.jsonl, and print it even if the progress display is off."""
         if self._recorder:
             self._recorder.write("note", clock.step, epoch=clock.epoch, text=text)
             log.warning("warning: %s", text)
 
     def _tell_settings(self, clock: Reached) -> None:
+        """Write config.toml and log the changed settings, after a resumed run's first step."""
         if self._run_folder:
             self._run_folder.keep_config(self._config)
         self._config = ""
@@ -283,11 +284,11 @@ class Journal:
             log.info("%s", text)
 
     def say(self, lines: Sequence[str]) -> None:
-        """Show lines that are not recorded, the header for one."""
+        """Print lines, such as the startup header, without writing them to metrics.jsonl."""
         self._progress.say(lines)
 
     def load_totals(self, clock: Reached) -> None:
-        """Read the seconds and bytes of the earlier attempts, before this one's first step."""
+        """Read the time and traffic totals of earlier attempts. Call it before the first step."""
         if self._run_folder and self._rank == 0:
             self._totals = read_totals(self._run_folder.metrics, clock)
 
@@ -297,17 +298,20 @@ class Journal:
         results: dict[str, float],
         attempt: Sums,
         source: BytesSource,
-        following: Sequence[str],
+        next_steps: Sequence[str],
     ) -> None:
-        """Record and show the totals of the whole run; `attempt` has this one's, over all ranks."""
+        """Log and print the whole run's totals of time and traffic, with the final results.
+
+        `attempt` holds this attempt's sums over all ranks.
+        """
         totals = defaultdict(float, self._totals)
         for name in SECONDS:
             totals[name] += getattr(attempt, name) / self._size
         for name in BYTES:
             totals[name] = round(totals[name] + getattr(attempt, name))
         if self._recorder and self._steps:
-            reached = {"samples": clock.samples, "epoch": clock.epoch}
-            self._recorder.write("totals", clock.step, **reached, **totals)
+            progress = {"samples": clock.samples, "epoch": clock.epoch}
+            self._recorder.write("totals", clock.step, **progress, **totals)
         self._progress.summary(
             Summary(
                 results=results,
@@ -322,13 +326,13 @@ class Journal:
                 bytes_sent_inter=int(totals["bytes_sent_inter"]),
                 bytes_source=source,
                 folder=str(self.folder),
-                following=following,
+                following=next_steps,
                 after_step=int(totals["after_step"]),
             )
         )
 
     def end(self, clock: Reached, exit_code: int) -> None:
-        """The run is over: complete, stopped early, or failed, as the exit code says."""
+        """Write the final state to status.json: complete, stopped or failed, by the exit code."""
         self._ended = True
         if self._recorder and self._run_folder:
             states: dict[int, Ending] = {EXIT_COMPLETE: "complete", EXIT_STOPPED: "stopped"}
@@ -336,25 +340,28 @@ class Journal:
             self._run_folder.end(state, clock.step, clock.samples, clock.epoch, exit_code)
 
     def cut_short(self, clock: Reached, exit_code: int) -> None:
-        """This rank is about to end all of them; say so on disk, within a moment."""
+        """Record in status.json that this rank is about to abort the job.
+
+        Rank 0 waits at most 5 s.
+        """
         if self._rank:
             if self._run_folder and exit_code not in (EXIT_COMPLETE, EXIT_STOPPED):
                 self._run_folder.cut_short(self._rank, exit_code)
         elif not self._ended:
             self.end(clock, exit_code)
-            last = threading.Thread(target=self._write_out, daemon=True)
-            last.start()
-            last.join(_LAST_WORD_S)
+            thread = threading.Thread(target=self._write_out, daemon=True)
+            thread.start()
+            thread.join(_LAST_WORD_S)
 
     def flush(self) -> None:
-        """Return when all that was told is on disk and the run folder is still this job's.
+        """Block until everything logged is on disk, and check the run folder's lease. Any thread.
 
-        From any thread. What a checkpoint continues from must be complete before it is. That holds
-        for the best model too, since a run that continues does not make it again.
+        The logs must be complete before a checkpoint is committed. So must the best model, since a
+        resumed run does not produce it again.
 
         Raises:
-            ClaimLost: another job has taken the run over.
-            OSError: the best model could not be written.
+            LeaseLostError: Another job has taken the run over.
+            OSError: The best model could not be written.
         """
         best = self._best
         self._write_out()
@@ -371,10 +378,10 @@ class Journal:
             self._writer.wait()
 
     def close(self) -> None:
-        """Write the rest of what was told, before a run is called complete or stopped.
+        """Flush and close the log files. Call it before the run is marked complete or stopped.
 
         Raises:
-            WriteError: it found no room.
+            WriteError: Some data could not be written, for example on a full disk.
         """
         try:
             self.flush()
@@ -385,17 +392,17 @@ class Journal:
                 lines.close()
 
     def _rates(self, sums: Sums) -> dict[str, float | None]:
-        """Means per step since the last line, of what `sums` covers."""
-        told, self._told = self._told, sums
-        steps = (sums.steps_timed - told.steps_timed) / self._size
+        """Return the mean timings, bytes and throughput per step since the last step line."""
+        previous, self._told = self._told, sums
+        steps = (sums.steps_timed - previous.steps_timed) / self._size
         if steps == 0:
             return {}
-        seconds = {n: (getattr(sums, n) - getattr(told, n)) / steps for n in SECONDS}
+        seconds = {n: (getattr(sums, n) - getattr(previous, n)) / steps for n in SECONDS}
         means: dict[str, float | None] = {n: s / self._size for n, s in seconds.items()}
         for name in BYTES:
-            means[name] = round((getattr(sums, name) - getattr(told, name)) / steps)
+            means[name] = round((getattr(sums, name) - getattr(previous, name)) / steps)
         step_s = means["step_s"]
-        samples = (sums.samples_timed - told.samples_timed) / steps
+        samples = (sums.samples_timed - previous.samples_timed) / steps
         means["samples_per_s"] = samples / step_s if step_s else None
         return means
 
@@ -409,6 +416,6 @@ class Journal:
             self._tensorboard.show(line)
 
     def running(self, clock: Reached) -> None:
-        """Bring the status file up to date, now and then."""
+        """Write the current progress to status.json, at most every few seconds."""
         if self._recorder and self._run_folder:
             self._run_folder.running(clock.step, clock.samples, clock.epoch)

@@ -1,4 +1,4 @@
-"""Seconds and bytes of a whole run, over all of its attempts.
+"""Computes a run's total time and bytes sent, over all of its attempts.
 
 Every attempt of a configured run ends with a "totals" line in metrics.jsonl. The closing summary
 and `hpctrain report` both show these figures. An attempt that was killed leaves no such line, so
@@ -27,9 +27,9 @@ START = ("after_step", "after_samples")
 
 
 def read_totals(path: Path, reached: Reached) -> dict[str, float]:
-    """Return the fields of a totals line for the steps up to `reached`. Local.
+    """Sum the timings and bytes in metrics.jsonl over all steps up to `reached`. Local.
 
-    The file is read backwards, up to the last totals line.
+    Returns the fields of a totals line. The file is read backwards, up to the last such line.
     """
     totals = dict.fromkeys((*SUMMED, *START), 0.0)
     end, means = reached.step, None

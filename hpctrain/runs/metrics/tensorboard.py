@@ -1,4 +1,4 @@
-"""The record's numbers as TensorBoard event files (optional extra)."""
+"""Mirrors the values in metrics.jsonl to TensorBoard event files (an optional extra)."""
 
 from __future__ import annotations
 
@@ -22,19 +22,20 @@ _WAITING_LINES = 50_000
 
 
 class TensorBoard:
-    """Writes every number of a record line as the scalar "kind/field"; rank 0 only.
+    """Writes each number in a metrics line as the TensorBoard scalar "kind/field". Rank 0 only.
 
-    Where the disk is full it says so once and writes no more: the record has all numbers. torch's
-    `SummaryWriter` is not used: a thread of its own writes, and an error there would end the job.
+    If the disk is full, it warns once and stops writing; metrics.jsonl has all the values. torch's
+    `SummaryWriter` is not used, because an error in its writer thread would end the job.
 
     Args:
-        folder: where the event files go.
-        step: where this attempt starts; TensorBoard hides what earlier attempts plotted after it.
-        ask: as in `JsonLines`.
+        folder: The folder for the event files.
+        step: The step at which this attempt starts. TensorBoard hides earlier attempts' later
+            steps.
+        submit: Schedules the writes, on a `BackgroundWriter` or by default immediately.
 
     Raises:
-        BackendError: the package tensorboard is not installed.
-        WriteError: the folder cannot be written.
+        BackendError: The package tensorboard is not installed.
+        WriteError: The folder cannot be written.
     """
 
     def __init__(self, folder: Path, step: int = 0, ask: Ask = at_once) -> None:
@@ -62,7 +63,10 @@ class TensorBoard:
         self._waiting: deque[Line] = deque(maxlen=_WAITING_LINES)
 
     def show(self, line: Line) -> None:
-        """Have the numbers of a line that `Recorder.write` returned plotted. Local."""
+        """Queue the numeric fields of a metrics line to be written as TensorBoard scalars.
+
+        Local.
+        """
         self._waiting.append(line)
         self._ask(self._plot)
 
@@ -94,7 +98,7 @@ class TensorBoard:
         self._ended = True
 
     def close(self) -> None:
-        """Local."""
+        """Close the TensorBoard event file; a write error is only logged. Local."""
         try:
             self._records.close()
         except OSError as error:

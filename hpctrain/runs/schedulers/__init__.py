@@ -1,1 +1,1 @@
-"""Who asks schedulers: a file for each, and only that calls its commands."""
+"""Interfaces to batch schedulers (SLURM, PBS). Only these modules run a scheduler's commands."""

@@ -1,4 +1,4 @@
-"""What hpctrain asks of any scheduler. To add one: docs/add-a-method.md."""
+"""The interface that every batch scheduler implements. To add one, see docs/add-a-method.md."""
 
 from __future__ import annotations
 
@@ -9,37 +9,40 @@ from pathlib import Path
 from typing import Literal, Protocol
 
 Continue = Literal["requeue", "chain", "exit"]
-"""After a stop: put the same job back into the queue, submit a new one, or leave it."""
+"""The action of a job after an early stop: requeue itself, submit a successor, or just exit."""
 Family = Literal["openmpi", "mpich"]
-"""Of an MPI library: libmpi.so.40 or libmpi.so.12."""
+"""The ABI family of an MPI library: libmpi.so.40 (Open MPI) or libmpi.so.12 (MPICH)."""
 Queued = Literal["waiting", "running"]
 
 
 @dataclass(frozen=True)
 class Waiting:
-    """A job of one's own that has not begun."""
+    """One of the user's jobs that is queued and has not started, with its job script."""
 
     id: str
     script: Path
-    """As it was submitted."""
+    """The path of the job script, as it was submitted."""
     folder: Path
-    """Where that was."""
+    """The working directory at submission."""
     cluster: str = ""
 
     def trains(self, run: Path) -> bool:
-        """Whether its script says so; one of an array has no folder of its own there. Local."""
+        """Return True if the job script's `out=` line names the given run folder. Local.
+
+        The script of a job array names no single folder, so it never matches.
+        """
         try:
             lines = (self.folder / self.script).read_text(errors="replace").splitlines()
             folders = [shlex.split(line, comments=True) for line in lines if line[:4] == "out="]
         except (OSError, ValueError):
             return False
-        own = [self.folder / words[0].removeprefix("out=") for words in folders]
-        return [path.resolve() for path in own] == [run.resolve()]
+        out_paths = [self.folder / argv[0].removeprefix("out=") for argv in folders]
+        return [path.resolve() for path in out_paths] == [run.resolve()]
 
 
 @dataclass(frozen=True)
 class InQueue:
-    """A job of one's own."""
+    """The id, name and state (waiting or running) of one of the user's jobs in the queue."""
 
     id: str
     name: str
@@ -47,79 +50,86 @@ class InQueue:
 
 
 class Scheduler(Protocol):
-    """One scheduler. `cluster` names one of several behind it; "" is the site's own."""
+    """The operations that hpctrain needs from a batch scheduler such as SLURM or PBS.
+
+    A `cluster` argument selects one of several clusters; "" is the site's default.
+    """
 
     commands: tuple[str, ...]
-    """Where one of them is on PATH, this scheduler is."""
+    """The commands by which the scheduler is detected: one of them must be on PATH."""
     endings: tuple[Continue, ...]
-    """What a job may do after a stop, the usual first."""
+    """The supported actions of a job after an early stop, with the default first."""
 
     def verdict(self, script: str) -> str | None:
-        """Return the scheduler's opinion of a script, without submitting it. Local.
+        """Let the scheduler check a job script without submitting it; return its response. Local.
 
-        The result is a warning if the scheduler does not answer, and None if it cannot be asked.
+        The result is a warning if the scheduler does not respond, and None if it has no dry run.
 
         Raises:
-            BackendError: it refuses; with its words.
+            BackendError: The scheduler rejects the script. The message quotes it.
         """
 
     def submit(self, script: Path) -> tuple[str, str]:
-        """Take a script; the job's id and cluster. Local.
+        """Submit a job script, and return the job's id and cluster. Local.
 
         Raises:
-            BackendError: its command is missing or refuses.
+            BackendError: The submit command is missing or rejects the job.
         """
 
     def doubt(self, job_id: str, cluster: str) -> str | None:
-        """What it says of a job that it took and cannot run, and what to do; else None. Local."""
+        """Return the reason and advice if a submitted job can never start, else None. Local."""
 
     def queued(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
-        """What it says of a job: its id, state, when it may start, why it waits. Local.
+        """Return a job's queue entry as text: id, state, expected start and reason to wait. Local.
 
-        "" where it is no longer queued, None without an answer. Where the id is not known, of one's
-        own jobs the last one of that name.
+        Returns "" if the job has left the queue, and None if the scheduler does not respond.
+        Without `job_id`, the user's last job called `name` is described.
         """
 
     def state(self, name: str, cluster: str) -> Queued | None:
-        """Of one's own jobs of that name; None: none is queued. Local.
+        """Return whether the user's jobs called `name` wait or run, or None if none is queued.
+
+        Local.
 
         Raises:
-            BackendError: it does not answer.
+            BackendError: The scheduler does not respond.
         """
 
     def mine(self) -> list[InQueue]:
-        """All jobs of one's own on the site's own cluster; none without an answer. Local."""
+        """List the user's jobs on the default cluster; empty if there is no response. Local."""
 
     def waiting(self, name: str, cluster: str) -> list[Waiting]:
-        """One's own jobs of that name that have not begun. Local."""
+        """List the user's jobs called `name` that have not started yet. Local."""
 
     def left_s(self, job_id: str) -> float:
-        """Seconds that a running job still has. Local.
+        """Return the seconds of walltime that a running job has left. Local.
 
         Raises:
-            BackendError: it does not answer, or knows no end; with its words.
+            BackendError: The scheduler does not respond or reports no limit. The message quotes it.
         """
 
     def cancel(self, job_id: str, cluster: str) -> list[str]:
-        """Words that take a job out of the queue. Local, pure."""
+        """Return the command line that cancels a job, without running it. Local, pure."""
 
     def cluster(self, script: str) -> str:
-        """The cluster that the directives in a text name; "" for none. Local, pure."""
+        """Return the cluster that a job script's directives select, or "" if none. Local, pure."""
 
     def launcher(self, mpi: Family | None, environment: Mapping[str, str]) -> dict[str, object]:
-        """For `hpctrain site new`: keys of a profile that start ranks of this MPI. Local.
+        """Return the site profile keys that select an MPI launcher, for `hpctrain site new`. Local.
 
         Args:
-            mpi: Its family; None where it does not say.
-            environment: Of a login shell with the modules that a run needs.
+            mpi: The MPI library's family, or None if it is unknown.
+            environment: The variables of a login shell with the modules that a run needs.
 
         Raises:
-            BackendError: a command that must be asked does not answer.
+            BackendError: A required command does not respond.
         """
 
     def profile(self, environment: Mapping[str, str]) -> tuple[dict[str, object], Iterable[str]]:
-        """For `hpctrain site new`: more keys, and what a person wants to know. Local.
+        """Return further site profile keys and a report on the queues, for `hpctrain site new`.
+
+        Local.
 
         Raises:
-            BackendError: it does not answer.
+            BackendError: The scheduler does not respond.
         """

@@ -1,4 +1,4 @@
-"""Calls of a scheduler's commands, each with an end."""
+"""Runs scheduler commands as subprocesses, each with a timeout."""
 
 from __future__ import annotations
 
@@ -11,27 +11,31 @@ from pathlib import Path
 from hpctrain.errors import BackendError
 
 CHAIN_VARIABLES = ("HPCTRAIN_ATTEMPT", "HPCTRAIN_SUCCEEDS")
-"""What a job tells the one that continues its run: the number of that start, and its own id."""
+"""The variables that a job passes to its successor: the attempt number and its own job id."""
 _ANSWER_LIMIT_S = 60.0
 _SUBMIT_LIMIT_S = 180.0
-"""sbatch itself tries again for up to 120 s while the controller is busy."""
+"""The timeout for submitting. sbatch itself retries for up to 120 s while the controller is busy.
+"""
 _GLANCE_LIMIT_S = 10.0
 LEFT_LIMIT_S = 20.0
-"""For how long a job still lasts: a run that is about to stop asks."""
+"""The timeout for querying a job's remaining walltime, which a run does when it is about to stop.
+"""
 _OF_THE_SITE = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT")
-"""Which SLURM answers, and how it knows the user; a job sets all other variables anew."""
+"""The variables that select the SLURM controller and authenticate the user. A new job sets all
+other SLURM variables itself.
+"""
 _UNKNOWN = ("Invalid job id", "Unknown Job", "has finished")
-"""What SLURM and PBS say of a job that is not in the queue."""
+"""The error messages of SLURM and PBS for a job that is not in the queue."""
 
 
-def call(*words: str, text: str = "", limit_s: float = _ANSWER_LIMIT_S) -> tuple[int, str, str]:
-    """Exit code, output and errors of a command that reads `text`. Local.
+def call(*argv: str, text: str = "", limit_s: float = _ANSWER_LIMIT_S) -> tuple[int, str, str]:
+    """Run a command with `text` as its stdin; return its exit code, stdout and stderr. Local.
 
     Raises:
-        BackendError: it cannot be started, or does not answer.
+        BackendError: The command cannot be started, or times out.
     """
-    # What a job knows of itself must not leak into one that is submitted from inside of it: sbatch
-    # hands on all variables, and srun takes SLURM_* for its options.
+    # A job's variables must not leak into a job that it submits: sbatch exports all variables,
+    # and srun reads SLURM_* as options.
     environment = {
         key: value
         for key, value in os.environ.items()
@@ -39,61 +43,58 @@ def call(*words: str, text: str = "", limit_s: float = _ANSWER_LIMIT_S) -> tuple
         and (not key.startswith("SLURM_") or key.startswith(_OF_THE_SITE))
     }
     try:
-        done = subprocess.run(
-            words,
-            input=text,
-            env=environment,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=limit_s,
+        result = subprocess.run(
+            argv, input=text, env=environment, capture_output=True, text=True, timeout=limit_s
         )
     except subprocess.TimeoutExpired:
         raise BackendError(
-            f"{shlex.join(words)} did not answer within {limit_s:g} s. Look into the queue "
-            "before you try again (squeue --me, qstat -u $USER): it may hold the job all the same"
+            f"{shlex.join(argv)} did not answer within {limit_s:g} s. Look into the queue "
+            "before you try again (squeue --me, qstat -u $USER): the job may be queued anyway"
         ) from None
     except OSError as error:
-        raise BackendError(f"{words[0]} cannot be started: {error.strerror}") from None
-    return done.returncode, done.stdout, done.stderr
+        raise BackendError(f"{argv[0]} cannot be started: {error.strerror}") from None
+    return result.returncode, result.stdout, result.stderr
 
 
-def answer(*words: str, limit_s: float = _ANSWER_LIMIT_S) -> str:
-    """What a command prints. Local.
+def answer(*argv: str, limit_s: float = _ANSWER_LIMIT_S) -> str:
+    """Run a scheduler command with a timeout and return its stdout. Local.
 
     Raises:
-        BackendError: as `call`; or it ended with an error.
+        BackendError: The command cannot be started, times out or exits with an error.
     """
-    code, said, errors = call(*words, limit_s=limit_s)
+    code, stdout, stderr = call(*argv, limit_s=limit_s)
     if code:
-        raise BackendError(f"{words[0]} ended with {code}: {errors.strip()}")
-    return said
+        raise BackendError(f"{argv[0]} ended with {code}: {stderr.strip()}")
+    return stdout
 
 
-def glance(*words: str) -> list[str] | None:
-    """Lines that a command prints of jobs; None where it has no answer, or is not there. Local."""
+def glance(*argv: str) -> list[str] | None:
+    """Run a job query with a short timeout; return its output lines, or None on failure. Local.
+
+    Whitespace within the lines is normalized. An "unknown job" error is not a failure.
+    """
     try:
-        code, said, errors = call(*words, limit_s=_GLANCE_LIMIT_S)
+        code, stdout, stderr = call(*argv, limit_s=_GLANCE_LIMIT_S)
     except BackendError:
         return None
-    if code and not any(sign in errors for sign in _UNKNOWN):
+    if code and not any(message in stderr for message in _UNKNOWN):
         return None
-    return [" ".join(line.split()) for line in said.splitlines()]
+    return [" ".join(line.split()) for line in stdout.splitlines()]
 
 
 def submit(command: tuple[str, ...], script: Path) -> str:
-    """What a command answers that takes a script. Local.
+    """Run a submit command (sbatch, qsub) on a job script and return its stdout. Local.
 
     Raises:
-        BackendError: it is missing or refuses.
+        BackendError: The command is missing or rejects the job.
     """
     if not shutil.which(command[0]):
         raise BackendError(
             f"{command[0]} is not on PATH: submit on a login node of the cluster. The script is "
             f"written: {script}"
         )
-    code, said, errors = call(*command, str(script), limit_s=_SUBMIT_LIMIT_S)
+    code, stdout, stderr = call(*command, str(script), limit_s=_SUBMIT_LIMIT_S)
     if code:
-        said = (errors + said).strip()
-        raise BackendError(f"{command[0]} ended with {code}: {said} (script: {script})")
-    return said.strip()
+        output = (stderr + stdout).strip()
+        raise BackendError(f"{command[0]} ended with {code}: {output} (script: {script})")
+    return stdout.strip()

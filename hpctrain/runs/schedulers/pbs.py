@@ -1,4 +1,4 @@
-"""PBS Pro and OpenPBS: commands and answers. Job scripts are written in launch/pbs_script.py."""
+"""Submits and queries jobs on PBS Pro and OpenPBS. launch/pbs_script.py writes the job scripts."""
 
 from __future__ import annotations
 
@@ -19,34 +19,38 @@ from hpctrain.units import seconds
 
 _NEVER = "Can Never Run"
 _COMMENT_AFTER_S = 3.0
-"""The server writes its remark when the scheduler has looked at the job."""
+"""The wait for a new job's comment, which the server sets once the scheduler has examined it."""
 _MOST_ROWS = 40
 _ARRAY_BEGUN, _SUBJOB_FINISHED = "B", "X"
 """States that only job arrays have. A finished subjob stays in the queue until its array ends."""
 
 
 class Pbs:
-    """See `Scheduler`."""
+    """The `Scheduler` for PBS Pro and OpenPBS, implemented with qsub, qstat and qselect."""
 
     commands: tuple[str, ...] = ("qselect", "qstat")
     endings: tuple[Continue, ...] = ("chain", "exit")
 
     def verdict(self, script: str) -> str | None:
-        return None  # there is no way to ask
+        return None  # PBS has no dry run
 
     def submit(self, script: Path) -> tuple[str, str]:
         return submit(("qsub",), script), ""
 
     def doubt(self, job_id: str, cluster: str) -> str | None:
-        """The job stays: PBS says so also while nodes are down or a queue is closed for the day."""
+        """Return advice if PBS marks the job "Can Never Run", else None.
+
+        The job stays queued, because PBS also reports this while nodes are down or a queue is
+        closed for the day.
+        """
         time.sleep(_COMMENT_AFTER_S)
-        said = " ".join(str(job.get("comment", "")) for job in _jobs(job_id).values()).strip()
-        if _NEVER not in said:
+        comment = " ".join(str(job.get("comment", "")) for job in _jobs(job_id).values()).strip()
+        if _NEVER not in comment:
             return None
         return (
-            f"PBS says: {said}. The job waits: nodes may be down for the moment. If the site has "
-            f"no such nodes (pbsnodes -a shows them), delete it (qdel {job_id}) and ask for less: "
-            "--nodes, --ranks-per-node x --cpus-per-rank, --gpus-per-node, --queue"
+            f"PBS says: {comment}. The job waits: nodes may be down for the moment. If the site "
+            f"has no such nodes (pbsnodes -a shows them), delete it (qdel {job_id}) and ask for "
+            "less: --nodes, --ranks-per-node x --cpus-per-rank, --gpus-per-node, --queue"
         )
 
     def queued(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
@@ -80,25 +84,25 @@ class Pbs:
         ]
 
     def waiting(self, name: str, cluster: str) -> list[Waiting]:
-        found = []
+        pending = []
         for job_id in glance("qselect", *_mine(name), "-s", "HQW") or ():
             for job in _jobs(job_id).values():
-                words = str(job.get("Submit_arguments", "")).split()
+                argv = str(job.get("Submit_arguments", "")).split()
                 folder = dict(job.get("Variable_List", {})).get("PBS_O_WORKDIR")
-                if words and folder:
-                    found.append(Waiting(job_id, Path(words[-1]), Path(folder)))
-        return found
+                if argv and folder:
+                    pending.append(Waiting(job_id, Path(argv[-1]), Path(folder)))
+        return pending
 
     def left_s(self, job_id: str) -> float:
-        told = answer("qstat", "-f", "-F", "json", job_id, limit_s=LEFT_LIMIT_S)
+        stdout = answer("qstat", "-f", "-F", "json", job_id, limit_s=LEFT_LIMIT_S)
         try:
-            job = next(iter(json.loads(told)["Jobs"].values()))
+            job = next(iter(json.loads(stdout)["Jobs"].values()))
             used = job.get("resources_used", {}).get("walltime", "0")
             left_s = seconds(job["Resource_List"]["walltime"]) - seconds(used)
         except (ValueError, KeyError, TypeError, AttributeError, StopIteration):
             left_s = math.inf
         if not math.isfinite(left_s):
-            raise BackendError("qstat does not tell a walltime")
+            raise BackendError("qstat does not report a walltime")
         return left_s
 
     def cancel(self, job_id: str, cluster: str) -> list[str]:
@@ -108,10 +112,10 @@ class Pbs:
         return ""
 
     def launcher(self, mpi: Family | None, environment: Mapping[str, str]) -> dict[str, object]:
-        """PALS's mpiexec on a Cray, else mpirun."""
+        """Select PALS's mpiexec as the MPI launcher on a Cray, and mpirun elsewhere."""
         if mpi == "mpich" and shutil.which("mpiexec"):
-            _, said, errors = call("mpiexec", "--version")
-            if "pals" in (said + errors).lower():
+            _, stdout, stderr = call("mpiexec", "--version")
+            if "pals" in (stdout + stderr).lower():
                 return {"launcher": "mpiexec", "mpi": "mpich"}
         return {"launcher": "mpirun", "mpi": mpi or "openmpi"}
 
@@ -125,7 +129,7 @@ def _mine(name: str) -> tuple[str, ...]:
 
 
 def _jobs(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
-    """Return the attributes of a job by its id, with the option -t also those of its subjobs.
+    """Return a job's qstat attributes by job id; with the option -t, also those of its subjobs.
 
     The result is empty if the job has ended, or if this PBS has no JSON.
     """
@@ -137,19 +141,19 @@ def _jobs(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
 
 
 def _widest_array() -> int:
-    """How many jobs of a person the routing queues hand on at a time; 0: any number.
+    """Return the per-user limit of queued jobs behind the routing queues, or 0 if there is none.
 
-    Wider arrays stay there.
+    A larger job array never leaves the routing queue.
     """
     try:
-        told = json.loads(call("qstat", "-Q", "-f", "-F", "json")[1])
-        queues = {str(name): dict(queue) for name, queue in told["Queue"].items()}
+        listing = json.loads(call("qstat", "-Q", "-f", "-F", "json")[1])
+        queues = {str(name): dict(queue) for name, queue in listing["Queue"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         return 0  # a PBS without JSON
-    reached = [str(queue.get("route_destinations", "")).split(",") for queue in queues.values()]
-    limits = [str(queues.get(name, {}).get("max_queued")) for names in reached for name in names]
-    found = re.findall(r"u:PBS_GENERIC=(\d{1,6})", " ".join(limits))
-    return min(map(int, found), default=0)
+    targets = [str(queue.get("route_destinations", "")).split(",") for queue in queues.values()]
+    limits = [str(queues.get(name, {}).get("max_queued")) for names in targets for name in names]
+    counts = re.findall(r"u:PBS_GENERIC=(\d{1,6})", " ".join(limits))
+    return min(map(int, counts), default=0)
 
 
 def _about() -> Iterator[str]:

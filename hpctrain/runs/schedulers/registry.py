@@ -1,4 +1,4 @@
-"""The schedulers there are."""
+"""The supported batch schedulers by name, and detection of the one on this machine."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from hpctrain.runs.schedulers.pbs import Pbs
 from hpctrain.runs.schedulers.slurm import Slurm
 
 SCHEDULERS: dict[str, Scheduler] = {"slurm": Slurm(), "pbs": Pbs()}
-"""By the word in a site's profile."""
+"""The schedulers by the name that a site profile uses."""
 
 
 def here() -> Scheduler | None:
-    """The one whose commands are on PATH. Local."""
-    return next((one for one in SCHEDULERS.values() if any(map(shutil.which, one.commands))), None)
+    """Return the batch scheduler whose commands are on PATH, or None. Local."""
+    return next((s for s in SCHEDULERS.values() if any(map(shutil.which, s.commands))), None)

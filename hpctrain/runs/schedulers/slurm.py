@@ -1,4 +1,4 @@
-"""SLURM: its commands and their answers. Its job scripts are written in launch/slurm_script.py."""
+"""Submits and queries SLURM jobs. launch/slurm_script.py writes the job scripts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NO_CONTROLLER = re.compile(
 
 
 class Slurm:
-    """See `Scheduler`."""
+    """The `Scheduler` for SLURM, implemented with sbatch, squeue, sinfo and sacctmgr."""
 
     commands: tuple[str, ...] = ("squeue", "sinfo")
     endings: tuple[Continue, ...] = ("requeue", "chain", "exit")
@@ -37,15 +37,15 @@ class Slurm:
         if not shutil.which("sbatch"):
             return None
         try:
-            code, said, errors = call("sbatch", "--test-only", text=script, limit_s=_TEST_LIMIT_S)
+            code, output, stderr = call("sbatch", "--test-only", text=script, limit_s=_TEST_LIMIT_S)
         except BackendError:
             return f"{_NOT_TESTED}: sbatch --test-only gave no answer in {_TEST_LIMIT_S:g} s"
-        said = (errors + said).strip()
-        if code and _NO_CONTROLLER.search(said):
-            return f"{_NOT_TESTED}: {said.splitlines()[-1]}"
+        output = (stderr + output).strip()
+        if code and _NO_CONTROLLER.search(output):
+            return f"{_NOT_TESTED}: {output.splitlines()[-1]}"
         if code:
-            raise BackendError(f"sbatch --test-only ended with {code}: {said}")
-        return said
+            raise BackendError(f"sbatch --test-only ended with {code}: {output}")
+        return output
 
     def submit(self, script: Path) -> tuple[str, str]:
         job_id, _, cluster = submit(("sbatch", "--parsable"), script).partition(";")
@@ -56,52 +56,54 @@ class Slurm:
         return f"{queued}: cancel it, and ask for less (--nodes)" if _NEVER in queued else None
 
     def queued(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
-        which = [f"--jobs={job_id}"] if job_id else ["--me", f"--name={name}"]
+        filters = [f"--jobs={job_id}"] if job_id else ["--me", f"--name={name}"]
         lines = glance(
-            "squeue", "--noheader", *which, *_at(cluster), "--format=%A %i %T, start %S, %r"
+            "squeue", "--noheader", *filters, *_at(cluster), "--format=%A %i %T, start %S, %r"
         )
         if lines is None:
             return None
-        # A task may have the id of its array, by which squeue shows all tasks; %A is its own.
-        # Of several clusters each has a title.
-        told = [line.partition(" ") for line in lines if not line.startswith("CLUSTER:")]
-        own = [rest for job, _, rest in told if job_id in ("", job)]
-        return _in_words(own[-1], cluster) if own else ""
+        # An array task can have the id of its array, for which squeue lists all tasks; %A is the
+        # task's own id. With several clusters, squeue prints a heading for each.
+        rows = [line.partition(" ") for line in lines if not line.startswith("CLUSTER:")]
+        matching = [rest for job, _, rest in rows if job_id in ("", job)]
+        return _in_words(matching[-1], cluster) if matching else ""
 
     def state(self, name: str, cluster: str) -> Queued | None:
-        told = answer(
+        states = answer(
             "squeue", "--noheader", "--me", f"--name={name}", *_at(cluster), "--format=%T"
         )
-        if "RUNNING" in told or "COMPLETING" in told:
+        if "RUNNING" in states or "COMPLETING" in states:
             return "running"
-        return "waiting" if told.strip() else None
+        return "waiting" if states.strip() else None
 
     def mine(self) -> list[InQueue]:
         lines = glance("squeue", "--noheader", "--me", "--format=%A %T %j") or []
-        told = [line.split(" ", 2) for line in lines if line.count(" ") >= 2]
-        runs = ("RUNNING", "COMPLETING")
-        return [InQueue(job, name, "running" if s in runs else "waiting") for job, s, name in told]
+        rows = [line.split(" ", 2) for line in lines if line.count(" ") >= 2]
+        active = ("RUNNING", "COMPLETING")
+        return [
+            InQueue(job, name, "running" if s in active else "waiting") for job, s, name in rows
+        ]
 
     def waiting(self, name: str, cluster: str) -> list[Waiting]:
-        which = ["--me", f"--name={name}", "--states=PENDING", *_at(cluster)]
-        found = []
-        for line in glance("squeue", "--noheader", *which, "--format=%i|%Z|%o") or ():
-            if line.startswith("CLUSTER: "):  # the title of those that follow
+        filters = ["--me", f"--name={name}", "--states=PENDING", *_at(cluster)]
+        pending = []
+        for line in glance("squeue", "--noheader", *filters, "--format=%i|%Z|%o") or ():
+            if line.startswith("CLUSTER: "):  # the heading of the following jobs
                 cluster = line.partition(" ")[2]
                 continue
             job_id, _, rest = line.partition("|")
             folder, _, script = rest.partition("|")
-            found.append(Waiting(job_id, Path(script), Path(folder), cluster))
-        return found
+            pending.append(Waiting(job_id, Path(script), Path(folder), cluster))
+        return pending
 
     def left_s(self, job_id: str) -> float:
-        told = answer(
+        stdout = answer(
             "squeue", "--noheader", f"--jobs={job_id}", "--format=%L", limit_s=LEFT_LIMIT_S
         )
         try:
-            return limit_seconds(told)
+            return limit_seconds(stdout)
         except ValueError:
-            raise BackendError(f"squeue says {told.strip() or 'nothing'}") from None
+            raise BackendError(f"squeue says {stdout.strip() or 'nothing'}") from None
 
     def cancel(self, job_id: str, cluster: str) -> list[str]:
         return ["scancel", *_at(cluster), job_id]
@@ -110,20 +112,18 @@ class Slurm:
         return "".join(re.findall(r"(?:^|\s)(?:--clusters?[= ]|-M ?)(\S+)", script)[-1:])
 
     def launcher(self, mpi: Family | None, environment: Mapping[str, str]) -> dict[str, object]:
-        """srun, where it knows the interface of this MPI.
+        """Select srun as the launcher if it supports this MPI's PMI interface, else mpirun.
 
-        Cray's MPI has no launcher of its own; the site has set srun up for it.
+        Cray's MPI has no launcher of its own; the site has configured srun for it.
         """
-        cray = "CRAY_MPICH_VERSION" in environment or "cray-mpich" in environment.get(
-            "LOADEDMODULES", ""
-        )
-        if cray and mpi is None:
+        modules = environment.get("LOADEDMODULES", "")
+        if mpi is None and ("CRAY_MPICH_VERSION" in environment or "cray-mpich" in modules):
             return {"launcher": "srun", "mpi": "mpich", "srun_mpi": ""}
         mpi = mpi or "openmpi"
-        way = srun_way(mpi)
-        if way is None:
+        plugin = srun_way(mpi)
+        if plugin is None:
             return {"launcher": "mpirun", "mpi": mpi}
-        return {"launcher": "srun", "mpi": mpi, "srun_mpi": way}
+        return {"launcher": "srun", "mpi": mpi, "srun_mpi": plugin}
 
     def profile(self, environment: Mapping[str, str]) -> tuple[dict[str, object], Iterator[str]]:
         rows = _partitions(environment)
@@ -131,13 +131,13 @@ class Slurm:
         kinds = {kind for kind, _ in re.findall(_GPUS, "\n".join(rows))}
         if len(kinds) == 1 and "" not in kinds:  # some sites refuse a job that does not name it
             keys["gpu_kind"] = kinds.pop()
-        if cluster := environment.get("SLURM_CLUSTERS"):  # also from other shells
+        if cluster := environment.get("SLURM_CLUSTERS"):  # so that it applies in other shells too
             keys["directives"] = [f"--clusters={cluster}"]
         return keys, _about(rows, environment)
 
 
 def srun_way(mpi: Family) -> str | None:
-    """Value of `srun --mpi` by which ranks of this family find each other. Local.
+    """Return the value of `srun --mpi` that ranks of this MPI family need to start. Local.
 
     Returns:
         "" for the site's default; None where srun cannot start them.
@@ -145,12 +145,12 @@ def srun_way(mpi: Family) -> str | None:
     Raises:
         BackendError: srun cannot be started, or does not answer.
     """
-    _, said, errors = call("srun", "--mpi=list")
-    known = (said + errors).replace(",", " ").split()
-    if "pspmix" in known:  # ParaStation: without it ranks get MPICH's PMI, whatever is asked for
+    _, stdout, stderr = call("srun", "--mpi=list")
+    plugins = (stdout + stderr).replace(",", " ").split()
+    if "pspmix" in plugins:  # ParaStation: without it ranks get MPICH's PMI, whatever is asked for
         return "pspmix" if mpi == "openmpi" else ""
-    way = {"openmpi": "pmix", "mpich": "pmi2"}[mpi]
-    return way if way in known else None
+    plugin = {"openmpi": "pmix", "mpich": "pmi2"}[mpi]
+    return plugin if plugin in plugins else None
 
 
 def _at(cluster: str) -> list[str]:
@@ -158,26 +158,26 @@ def _at(cluster: str) -> list[str]:
 
 
 def _in_words(queued: str, cluster: str) -> str:
-    """What squeue says of a job, with what its reason means for those who wait."""
+    """Return a job's squeue line, with an explanation if its partition has too few nodes."""
     queued = queued.removesuffix(", None")
     head, _, reason = queued.rpartition(", ")
     if reason not in ("PartitionConfig", "PartitionNodeLimit"):
         return queued
     job = f"--jobs={queued.split()[0]}"
-    asked = glance("squeue", "--noheader", job, *_at(cluster), "--format=%D %P")
-    wanted, _, partition = asked[-1].partition(" ") if asked else ("", "", "")
-    there = glance("sinfo", "--noheader", f"--partition={partition}", *_at(cluster), "--format=%D")
-    nodes = sum(int(line) for line in there or () if line.isdecimal())
-    if not wanted.isdecimal() or not 0 < nodes < int(wanted):
+    request = glance("squeue", "--noheader", job, *_at(cluster), "--format=%D %P")
+    requested, _, partition = request[-1].partition(" ") if request else ("", "", "")
+    counts = glance("sinfo", "--noheader", f"--partition={partition}", *_at(cluster), "--format=%D")
+    nodes = sum(int(line) for line in counts or () if line.isdecimal())
+    if not requested.isdecimal() or not 0 < nodes < int(requested):
         return queued
-    return f"{head}, {_NEVER}: it asks for {wanted} nodes, and the partition has {nodes}"
+    return f"{head}, {_NEVER}: it asks for {requested} nodes, and the partition has {nodes}"
 
 
 def _partitions(environment: Mapping[str, str]) -> list[str]:
-    """Rows of sinfo.
+    """Return the partitions as rows of sinfo output.
 
     Raises:
-        BackendError: it does not answer; where there are several clusters, says how to choose one.
+        BackendError: sinfo fails. If there are several clusters, the message says how to pick one.
     """
     try:
         return answer("sinfo", "-h", "-o", _PARTITION).splitlines()
@@ -190,20 +190,21 @@ def _partitions(environment: Mapping[str, str]) -> list[str]:
         ) from None
 
 
-def _accounting(*what: str) -> list[str]:
-    """Rows of sacctmgr; none on a cluster without accounting."""
+def _accounting(*args: str) -> list[str]:
+    """Return the rows of `sacctmgr show ARGS`, or none on a cluster without accounting."""
     try:
-        return answer("sacctmgr", "-nP", "show", *what).splitlines()
+        return answer("sacctmgr", "-nP", "show", *args).splitlines()
     except BackendError:
         return []
 
 
 def _clusters() -> list[str]:
-    """Those that share SLURM's accounting."""
+    """Return the names of the clusters that share this SLURM accounting database."""
     return _accounting("clusters", "format=cluster")
 
 
 def _about(rows: list[str], environment: Mapping[str, str]) -> Iterator[str]:
+    """Yield report lines on the site's partitions, limits, GPUs, clusters, accounts and QOS."""
     yield "Partitions (--queue; * is the default): time limit, nodes, cores, memory, GPUs"
     yield from (f"  {_partition(row)}" for row in rows[:_MOST_ROWS])
     if len(rows) > _MOST_ROWS:
@@ -213,27 +214,27 @@ def _about(rows: list[str], environment: Mapping[str, str]) -> Iterator[str]:
     for key in ("DefMemPerCPU", "DefMemPerNode", "DefMemPerGPU"):
         if settings.get(key, "UNLIMITED") not in ("UNLIMITED", "0"):
             yield f"A job without --mem gets {settings[key]} MB ({key})."
-    if widest := settings.get("MaxArraySize"):
-        yield f"An array has less than {widest} runs (--seeds, --grid)."
+    if max_array := settings.get("MaxArraySize"):
+        yield f"An array has less than {max_array} runs (--seeds, --grid)."
     gpus = {f"{kind}:{count}" for kind, count in re.findall(_GPUS, "\n".join(rows)) if kind}
     if len(gpus) > 1:
         yield f"GPUs by their kinds: --gpus-per-node {' or '.join(sorted(gpus))}"
     if len(names := _clusters()) > 1 and "SLURM_CLUSTERS" not in environment:
         yield f"Clusters (--directive=--clusters=NAME): {', '.join(names)}"
-    told = _accounting("assoc", f"user={getpass.getuser()}", "format=account,qos")
+    associations = _accounting("assoc", f"user={getpass.getuser()}", "format=account,qos")
     for title, column in (("Accounts (--account)", 0), ("Qualities of service (--qos)", 1)):
-        columns = ("".join(row.split("|")[column : column + 1]) for row in told)
-        if names := sorted({one for text in columns for one in text.split(",") if one}):
+        columns = ("".join(row.split("|")[column : column + 1]) for row in associations)
+        if names := sorted({name for text in columns for name in text.split(",") if name}):
             yield f"{title}: {', '.join(names)}"
 
 
 def _partition(row: str) -> str:
-    """A row of sinfo in words; one of another form as it is."""
+    """Format a row of sinfo output for the user; return a row of unexpected form unchanged."""
     try:
         name, limit, nodes, cores, memory_mb, gpus = row.split("|")
     except ValueError:
         return row
     size = re.fullmatch(r"(\d{1,12})\+?", memory_mb)
     memory = f"{int(size[1]) / 1024:.0f} GB" if size else f"memory {memory_mb or 'unknown'}"
-    has = "" if gpus in ("(null)", "") else f", {gpus}"
-    return f"{name}: {limit}, {nodes} nodes of {cores} cores, {memory}{has}"
+    gpu_suffix = "" if gpus in ("(null)", "") else f", {gpus}"
+    return f"{name}: {limit}, {nodes} nodes of {cores} cores, {memory}{gpu_suffix}"
