@@ -1,11 +1,11 @@
-"""A GPU for machines without one: CPU tensors that say they are on cuda:0.
+"""A simulated GPU for machines without one: CPU tensors that claim to be on cuda:0.
 
-A call that mixes devices fails as it would on a GPU, and so does `.numpy()`. Whatever makes the
-host wait for the GPU is counted, copies in both directions included, and waits until the work is
-done that `FakeGpu.queue` was given. An operation without a kernel in the oldest torch that is
-allowed fails too. Hooks of a backward pass run in a thread of their own. A thread that a rank
-starts begins with another GPU: where it makes CUDA open a context there, the test fails. Values are
-those of the CPU, so results can be compared. There are no streams and no races.
+A call that mixes devices fails as it would on a GPU, and so does `.numpy()`. Every host
+synchronization is counted, including copies in both directions, and blocks until the work given to
+`FakeGpu.queue` is done. An operation without a CUDA kernel in the oldest supported torch fails too.
+Backward hooks run in a separate thread. A thread started by a rank defaults to another GPU, and the
+test fails if it creates a CUDA context there. Values are computed on the CPU, so results can be
+compared. There are no streams and no races.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ CPU, GPU = torch.device("cpu"), torch.device("cuda", 0)
 
 
 class OnGpu(torch.Tensor):
-    """A tensor that says it is on the GPU."""
+    """A CPU tensor that claims to be on the GPU."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl
 
@@ -41,7 +41,7 @@ class OnGpu(torch.Tensor):
 
 
 class FakeGpu:
-    """One GPU for all ranks of a test."""
+    """The simulated GPU that all ranks of a test share; it counts host synchronizations."""
 
     def __init__(self) -> None:
         self.waits = 0
@@ -61,7 +61,7 @@ class FakeGpu:
 
     @property
     def waits_here(self) -> int:
-        """How often this thread has, or the one whose backward pass it makes."""
+        """Number of synchronizations of this thread, shared with its backward thread."""
         return self._waits_here[0]
 
     @property
@@ -71,15 +71,15 @@ class FakeGpu:
         return self._here.waits
 
     def start_elsewhere(self) -> None:
-        """This thread begins with the first GPU, which is another rank's."""
+        """Make this thread default to the first GPU, which belongs to another rank."""
         self._here.elsewhere = True
 
     def set_device(self, *_: object) -> None:
-        """This thread is at the rank's own."""
+        """Make this thread use its rank's GPU."""
         self._here.elsewhere = False
 
     def touch(self) -> None:
-        """CUDA is called, and opens a context on the thread's GPU."""
+        """Simulate a CUDA call, and note if it would create a context on another rank's GPU."""
         if getattr(self._here, "elsewhere", False):
             frame = sys._getframe()
             while "hpctrain" not in frame.f_globals["__name__"]:
@@ -87,7 +87,7 @@ class FakeGpu:
             self.strays.add(f"{frame.f_globals['__name__']}:{frame.f_lineno}")
 
     def run_backward(self, *args: Any, **kwargs: Any) -> Any:
-        """A backward pass, in a thread that torch keeps for the GPU."""
+        """Run a backward pass in a separate thread, as torch does for a GPU."""
         if getattr(self._here, "computes", False):
             return self._engine.run_backward(*args, **kwargs)
         if not hasattr(self._here, "thread"):
@@ -117,47 +117,48 @@ class FakeGpu:
         time.sleep(max(0.0, self._free_at - time.perf_counter()))
 
 
-def on_gpu(found: Any) -> bool:
-    """Whether it is a tensor there; those that torch spreads over ranks all are."""
-    return isinstance(found, OnGpu) or is_spread(found)
+def on_gpu(value: Any) -> bool:
+    """Return whether a value is a tensor on the simulated GPU; every DTensor counts as one."""
+    return isinstance(value, OnGpu) or is_spread(value)
 
 
-def move(found: Any, kind: type[Tensor]) -> Any:
-    """The same tensors, also inside tuples, as another kind."""
-    if isinstance(found, Tensor):
-        return found if type(found) is kind or is_spread(found) else found.as_subclass(kind)
-    if type(found) in (tuple, list):
-        return type(found)(move(part, kind) for part in found)
-    if isinstance(found, tuple) and not isinstance(found, torch.Size):  # as torch.topk returns
-        return type(found)(move(part, kind) for part in found)
-    return found
+def move(value: Any, kind: type[Tensor]) -> Any:
+    """Recast tensors, also inside tuples and lists, as another tensor subclass."""
+    if isinstance(value, Tensor):
+        return value if type(value) is kind or is_spread(value) else value.as_subclass(kind)
+    if type(value) in (tuple, list):
+        return type(value)(move(part, kind) for part in value)
+    if isinstance(value, tuple) and not isinstance(value, torch.Size):  # as torch.topk returns
+        return type(value)(move(part, kind) for part in value)
+    return value
 
 
 def tensors(values: Iterable[Any]) -> list[Tensor]:
     """All tensors in nested arguments."""
-    found = []
+    result = []
     for value in values:
         if isinstance(value, Tensor):
-            found.append(value)
+            result.append(value)
         elif isinstance(value, (list, tuple)):
-            found += tensors(value)
+            result += tensors(value)
         elif isinstance(value, slice):
-            found += tensors([value.start, value.stop])
-    return found
+            result += tensors([value.start, value.stop])
+    return result
 
 
 WAITS = {Tensor.item, Tensor.tolist, Tensor.__bool__, Tensor.__float__, Tensor.__int__}
 WAITS |= {Tensor.__index__, Tensor.nonzero, torch.nonzero, Tensor.equal, torch.equal}
 FROM_HOST = {torch.tensor, torch.as_tensor}
-"""What copies numbers of Python's to the GPU, and waits for that."""
+"""Functions that copy Python numbers to the GPU, and synchronize for it."""
 ACROSS = {Tensor.copy_, Tensor.__setitem__, Tensor.__getitem__, Tensor.set_}
+"""Functions that accept tensors on two devices."""
 ACROSS |= {Tensor.view_as, torch._has_compatible_shallow_copy_type}
 """What takes tensors of two devices."""
 AUTOGRAD = "autograd"
-"""Begins the names of threads that compute backward passes."""
+"""Name prefix of the threads that compute backward passes."""
 HOOKS = {Tensor.register_hook, Tensor.register_post_accumulate_grad_hook}
 JOINS = {"cat", "stack", "dot", "mm", "index_add_", "_fused_sgd_", "_fused_adamw_"}
-"""What refuses another device's tensor even if it is a scalar."""
+"""Functions that reject a tensor on another device even if it is a scalar."""
 WITHOUT_KERNEL = {
     *("_add_relu", "_add_relu_", "_empty_affine_quantized", "_empty_per_channel_affine_quantized"),
     *("_functional_assert_async", "_fused_adagrad_", "_histogramdd_bin_edges", "_spdiags"),
@@ -170,7 +171,7 @@ native_functions.yaml, those with a dispatch key for the one and none for the ot
 
 
 class Pretending(TorchFunctionMode):
-    """Sees every call of torch in this thread."""
+    """Intercepts every torch call in this thread, and applies the rules of the simulated GPU."""
 
     def __init__(self, gpu: FakeGpu) -> None:
         super().__init__()
@@ -181,19 +182,19 @@ class Pretending(TorchFunctionMode):
     ) -> Any:
         kwargs = dict(kwargs or {})
         first = args[0] if args else None
-        here = on_gpu(first)
+        from_gpu = on_gpu(first)
         name = getattr(func, "__name__", "")
         if func in (torch.device, torch._C._nn._parse_to):
             return func(*args, **kwargs)
         if name == "__get__" or name == "__set__":
-            told = {"device": GPU, "is_cuda": True, "is_cpu": False}
+            attributes = {"device": GPU, "is_cuda": True, "is_cpu": False}
             attribute = getattr(func.__self__, "__name__", "")
-            if here and attribute in told:
-                return told[attribute]
-            return move(func(*args, **kwargs), OnGpu) if here else func(*args, **kwargs)
+            if from_gpu and attribute in attributes:
+                return attributes[attribute]
+            return move(func(*args, **kwargs), OnGpu) if from_gpu else func(*args, **kwargs)
         if func in HOOKS:  # autograd calls them outside any mode
-            return func(first, self._inside(args[1], OnGpu if here else Tensor))
-        if func in (Tensor.numpy, Tensor.__array__) and here:
+            return func(first, self._inside(args[1], OnGpu if from_gpu else Tensor))
+        if func in (Tensor.numpy, Tensor.__array__) and from_gpu:
             raise TypeError("can't convert cuda:0 device type tensor to numpy")
         if func is Tensor.is_pinned:
             return False
@@ -205,24 +206,24 @@ class Pretending(TorchFunctionMode):
         if kwargs.pop("pin_memory", None):
             self._gpu.pinned += 1
             self._gpu.touch()
-        given = tensors([*args, *kwargs.values()])
-        some = any(map(on_gpu, given))
-        if some and func not in ACROSS:
-            strangers = [t for t in given if not on_gpu(t) and (t.dim() or name in JOINS)]
-            assert not strangers, f"{name}: tensors on cuda:0 and cpu in one call"
-        if some and name in WITHOUT_KERNEL:
+        inputs = tensors([*args, *kwargs.values()])
+        uses_gpu = any(map(on_gpu, inputs))
+        if uses_gpu and func not in ACROSS:
+            on_cpu = [t for t in inputs if not on_gpu(t) and (t.dim() or name in JOINS)]
+            assert not on_cpu, f"{name}: tensors on cuda:0 and cpu in one call"
+        if uses_gpu and name in WITHOUT_KERNEL:
             raise NotImplementedError(f"{name} has no CUDA kernel in torch 2.4")
-        if some and (func in WAITS or (func is Tensor.copy_ and self._blocks(args, kwargs))):
+        if uses_gpu and (func in WAITS or (func is Tensor.copy_ and self._blocks(args, kwargs))):
             self._gpu.wait()
         device = kwargs.get("device")
         if device is not None:
             kwargs["device"] = CPU
-            some = torch.device(device).type == "cuda"
-            if some and func in FROM_HOST:
+            uses_gpu = torch.device(device).type == "cuda"
+            if uses_gpu and func in FROM_HOST:
                 self._gpu.wait()
         if func in (Tensor.copy_, Tensor.view_as):  # return their first argument
-            some = here
-        return move(func(*args, **kwargs), OnGpu if some else Tensor)
+            uses_gpu = from_gpu
+        return move(func(*args, **kwargs), OnGpu if uses_gpu else Tensor)
 
     def _inside(self, hook: Callable[[Any], Any], kind: type[Tensor]) -> Callable[[Any], Any]:
         def run(tensor: Tensor) -> Any:
@@ -232,23 +233,23 @@ class Pretending(TorchFunctionMode):
         return run
 
     def _to(self, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Tensor:
-        here = there = on_gpu(tensor)
+        from_gpu = to_gpu = on_gpu(tensor)
         dtype, order, later = None, None, bool(kwargs.get("non_blocking"))
         if func is not Tensor.to:
-            there = func is Tensor.cuda
+            to_gpu = func is Tensor.cuda
         elif args and isinstance(args[0], Tensor):
-            there, dtype = isinstance(args[0], OnGpu), args[0].dtype
+            to_gpu, dtype = isinstance(args[0], OnGpu), args[0].dtype
         else:
             kwargs.pop("copy", None)
             device, dtype, later, order = torch._C._nn._parse_to(*args, **kwargs)
-            there = here if device is None else device.type == "cuda"
-        if here != there and not later:
+            to_gpu = from_gpu if device is None else device.type == "cuda"
+        if from_gpu != to_gpu and not later:
             self._gpu.wait()
         order = order or torch.preserve_format
-        found = Tensor.to(tensor, dtype or tensor.dtype, memory_format=order)
-        if there != here and found.data_ptr() == tensor.data_ptr():
-            found = found.clone()
-        return found if is_spread(found) else found.as_subclass(OnGpu if there else Tensor)
+        result = Tensor.to(tensor, dtype or tensor.dtype, memory_format=order)
+        if to_gpu != from_gpu and result.data_ptr() == tensor.data_ptr():
+            result = result.clone()
+        return result if is_spread(result) else result.as_subclass(OnGpu if to_gpu else Tensor)
 
     def _blocks(self, args: Any, kwargs: Any) -> bool:
         kinds = {isinstance(t, OnGpu) for t in args[:2]}
@@ -290,7 +291,7 @@ class HostGenerator(torch.Generator):
 
 
 def hooked(gpu: FakeGpu, method: Callable[..., Any]) -> Callable[..., Any]:
-    """Autograd calls its nodes' hooks, and what is queued for the end, outside any mode."""
+    """Wrap a hook in the simulation, since autograd calls hooks outside of any mode."""
 
     def call(self, *args):
         with Pretending(gpu):
@@ -301,23 +302,23 @@ def hooked(gpu: FakeGpu, method: Callable[..., Any]) -> Callable[..., Any]:
 
 @contextlib.contextmanager
 def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
-    """Every rank, and every thread that starts inside, sees the same GPU."""
+    """Simulate one GPU for every rank and for every thread that starts inside the block."""
     gpu = FakeGpu()
     run, start, outside = threading.Thread.run, threading.Thread.start, threading.current_thread()
-    of_ranks = set()
+    rank_threads = set()
 
-    def start_told(thread: threading.Thread) -> None:
+    def start_tracked(thread: threading.Thread) -> None:
         if threading.current_thread() is not outside:
-            of_ranks.add(thread)
+            rank_threads.add(thread)
         start(thread)
 
-    def run_pretending(thread: threading.Thread) -> None:
-        if thread in of_ranks:
+    def run_simulated(thread: threading.Thread) -> None:
+        if thread in rank_threads:
             gpu.start_elsewhere()
         with contextlib.nullcontext() if thread.name.startswith(AUTOGRAD) else Pretending(gpu):
             run(thread)
 
-    pretended = {
+    stubs = {
         "device_count": lambda: 1,
         "get_device_properties": lambda _: SimpleNamespace(uuid="GPU-fake"),
         "get_device_name": lambda _: "simulated",
@@ -338,8 +339,8 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
 
     def grouped(lists, with_indices=False):
         """As torch, which looks at where the memory is."""
-        found = group(lists, with_indices)
-        return {(lists[0][0].device, dtype): rest for (_, dtype), rest in found.items()}
+        groups = group(lists, with_indices)
+        return {(lists[0][0].device, dtype): rest for (_, dtype), rest in groups.items()}
 
     watch, from_dlpack = AttachedModel.watch, dlpack.from_dlpack
 
@@ -354,7 +355,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
             return from_dlpack(tensor.as_subclass(Tensor)).as_subclass(type(tensor))
 
     with monkeypatch.context() as patch:
-        for name, value in pretended.items():
+        for name, value in stubs.items():
             patch.setattr(torch.cuda, name, value)
         patch.setattr(
             torch.optim.Optimizer, "_group_tensors_by_device_and_dtype", staticmethod(grouped)
@@ -362,8 +363,8 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         patch.setattr(torch, "Generator", HostGenerator)
         patch.setattr(torch.autograd.Variable, "_execution_engine", gpu)
         patch.setattr(dlpack, "from_dlpack", shared)
-        patch.setattr(threading.Thread, "run", run_pretending)
-        patch.setattr(threading.Thread, "start", start_told)
+        patch.setattr(threading.Thread, "run", run_simulated)
+        patch.setattr(threading.Thread, "start", start_tracked)
         patch.setattr(AttachedModel, "watch", watched)
         patch.setattr(AttachedModel, "_reached", hooked(gpu, AttachedModel._reached))
         patch.setattr(Passes, "_end", hooked(gpu, Passes._end))

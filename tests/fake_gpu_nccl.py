@@ -1,8 +1,8 @@
-"""NCCL for ranks that are threads: the part of torch.distributed that `NcclReducer` calls.
+"""Simulated NCCL for thread ranks: the part of torch.distributed that `NcclReducer` calls.
 
-What a rank asks for is queued, and it goes on. As with NCCL, the first sum of a group blocks it
-until all ranks of the group make theirs. So does the first collective of each kind, dtype and size,
-for which NCCL may choose another algorithm.
+Collectives are queued and the rank continues. As with NCCL, a group's first all-reduce blocks until
+all its ranks call it. So does the first collective of each kind, dtype and size, for which NCCL may
+select another algorithm.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ class Group:
 
 
 class Work:
-    """A collective under way."""
+    """Handle of a simulated collective that is in flight."""
 
-    def __init__(self, handle: Handle, into: Tensor, found: np.ndarray, divisor: int = 1) -> None:
-        self._handle, self._into, self._found, self._divisor = handle, into, found, divisor
+    def __init__(self, handle: Handle, into: Tensor, result: np.ndarray, divisor: int = 1) -> None:
+        self._handle, self._into, self._found, self._divisor = handle, into, result, divisor
         self._done = False
 
     def wait(self) -> None:
@@ -66,12 +66,12 @@ def plain(tensor: Tensor) -> Tensor:
 
 def host(tensor: Tensor) -> np.ndarray:
     """A copy that a communicator takes."""
-    whole = plain(tensor).contiguous()
-    return (whole.float() if whole.dtype.itemsize == 2 else whole).clone().view(-1).numpy()
+    full = plain(tensor).contiguous()
+    return (full.float() if full.dtype.itemsize == 2 else full).clone().view(-1).numpy()
 
 
 class FakeDistributed:
-    """Stands in for the module."""
+    """Stand-in for the `torch.distributed` module."""
 
     ProcessGroup = Group
     ReduceOp = torch.distributed.ReduceOp
@@ -126,27 +126,27 @@ class FakeDistributed:
         return self._begin(work, group, async_op)
 
     def reduce_scatter(
-        self, part: Tensor, whole: Tensor, *, group: Group, async_op: bool = False
+        self, part: Tensor, full: Tensor, *, group: Group, async_op: bool = False
     ) -> Work | None:
-        group.use("reduce-scatter", whole)
-        total = host(whole)
-        mine = total.reshape(group.comm.size, -1)[group.comm.rank]
-        return self._begin(Work(group.comm.iallreduce(total), part, mine), group, async_op)
+        group.use("reduce-scatter", full)
+        total = host(full)
+        shard = total.reshape(group.comm.size, -1)[group.comm.rank]
+        return self._begin(Work(group.comm.iallreduce(total), part, shard), group, async_op)
 
-    def all_gather(self, whole: Tensor, part: Tensor, *, group: Group) -> None:
-        group.use("all-gather", whole)
-        found = np.empty_like(host(whole))
-        self._begin(Work(group.comm.iallgather(host(part), found), whole, found), group, False)
+    def all_gather(self, full: Tensor, part: Tensor, *, group: Group) -> None:
+        group.use("all-gather", full)
+        result = np.empty_like(host(full))
+        self._begin(Work(group.comm.iallgather(host(part), result), full, result), group, False)
 
-    def all_to_all_single(self, arriving: Tensor, leaving: Tensor, *, group: Group) -> None:
-        group.use("all-to-all", leaving)
-        found = np.empty_like(host(arriving))
-        work = Work(group.comm.ialltoall(host(leaving), found), arriving, found)
+    def all_to_all_single(self, recv: Tensor, send: Tensor, *, group: Group) -> None:
+        group.use("all-to-all", send)
+        result = np.empty_like(host(recv))
+        work = Work(group.comm.ialltoall(host(send), result), recv, result)
         self._begin(work, group, False)
 
 
 def with_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Dense sums of ranks that are threads go by `NcclReducer`."""
+    """Make thread ranks all-reduce dense gradients with `NcclReducer` on the simulation."""
     distributed = FakeDistributed()
     monkeypatch.setattr(nccl_reducer, "dist", distributed)
     monkeypatch.setattr(nccl_reducer, "_reduce_scatter", distributed.reduce_scatter)

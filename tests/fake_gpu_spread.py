@@ -1,7 +1,7 @@
-"""torch's `fully_shard` on the simulated GPU.
+"""Support for torch's `fully_shard` on the simulated GPU.
 
-torch gathers and scatters as on a CPU. What it hands out is on the GPU: the parts of its `DTensor`s
-and, in a `Linear` of this module, the whole weights.
+torch gathers and scatters as on a CPU. Its results are on the simulated GPU: the local shards of
+its `DTensor`s and, in a `Linear` of this module, the full weights.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ class Linear(nn.Linear):
 
 
 def with_spread_tensors(gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A `DTensor` takes its part from the GPU and gives it there."""
+    """Make `DTensor` accept and return local shards on the simulated GPU."""
     from_local = DTensor.from_local
 
-    def gives(method):
+    def returning_on_gpu(method):
         def call(tensor, *args, **kwargs):
             with torch._C.DisableTorchFunction():
                 return move(method(tensor, *args, **kwargs), OnGpu)
 
         return call
 
-    def takes(local, *args, **kwargs):
+    def from_gpu(local, *args, **kwargs):
         assert isinstance(local, OnGpu), "a part on the CPU for a mesh of GPUs"
         with torch._C.DisableTorchFunction():
             return from_local(move(local, Tensor), *args, **kwargs)
 
-    monkeypatch.setattr(DTensor, "to_local", gives(DTensor.to_local))
-    monkeypatch.setattr(DTensor, "full_tensor", gives(DTensor.full_tensor))
-    monkeypatch.setattr(DTensor, "from_local", staticmethod(takes))
+    monkeypatch.setattr(DTensor, "to_local", returning_on_gpu(DTensor.to_local))
+    monkeypatch.setattr(DTensor, "full_tensor", returning_on_gpu(DTensor.full_tensor))
+    monkeypatch.setattr(DTensor, "from_local", staticmethod(from_gpu))
     monkeypatch.setattr(LocalParts, "take_gradients", hooked(gpu, LocalParts.take_gradients))

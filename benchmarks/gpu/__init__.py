@@ -1,1 +1,1 @@
-"""Ten minutes on GPUs: does hpctrain compute the right thing there, and how near to its limits?"""
+"""A ten-minute GPU benchmark of hpctrain's correctness and its speed relative to the hardware."""

@@ -1,4 +1,4 @@
-"""What all parts share: time that is left, lines on disk at once, jobs of several ranks."""
+"""State shared by the parts of the GPU benchmark: time budget, results and multi-rank jobs."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from hpctrain.errors import EXIT_STOPPED
 
@@ -21,7 +23,7 @@ Tree = dict[str, Any]
 
 @dataclass
 class Bench:
-    """One call of `python -m benchmarks.gpu`."""
+    """The time budget and the results of one run of `python -m benchmarks.gpu`."""
 
     out: Path
     seconds: float
@@ -38,8 +40,6 @@ class Bench:
 
     @property
     def n_gpus(self) -> int:
-        import torch
-
         return 2 if self.tiny else torch.cuda.device_count()
 
     @property
@@ -47,19 +47,16 @@ class Bench:
         return self.seconds - (time.monotonic() - self.began_s)
 
     def tell(self, name: str, value: object, text: str | None = None) -> None:
-        """Print and keep one result."""
+        """Print one result, and write all results so far to gpu.json."""
         self.found[name] = value
         print(f"{self.seconds - self.left_s:5.0f} s  {name:52} {text or value}", flush=True)
         (self.out / "gpu.json").write_text(json.dumps(self.found, indent=1, default=str) + "\n")
 
     def job(self, ranks: int, *command: str) -> Iterator[str]:
-        """What rank 0 of a job prints, line by line; `command` is for Python."""
-        words = [str(ROOT / "tools" / "launch"), str(ranks), "--", sys.executable, "-W", "ignore"]
-        words += command
+        """Launch Python with `command` on `ranks` ranks, and yield rank 0's output line by line."""
+        argv = [str(ROOT / "tools/launch"), str(ranks), "--", sys.executable, "-Wignore", *command]
         with tempfile.TemporaryFile("w+") as errors:
-            job = subprocess.Popen(
-                words, cwd=ROOT, stdout=subprocess.PIPE, stderr=errors, text=True
-            )
+            job = subprocess.Popen(argv, cwd=ROOT, stdout=subprocess.PIPE, stderr=errors, text=True)
             limit = threading.Timer(max(1.0, min(180.0, self.left_s)), job.terminate)
             limit.start()
             assert job.stdout is not None
@@ -67,12 +64,11 @@ class Bench:
             code = job.wait()
             limit.cancel()
             errors.seek(0)
-            said = errors.read()[-600:]
+            stderr = errors.read()[-600:]
         if code not in (0, EXIT_STOPPED):
-            raise RuntimeError(f"the ranks ended with code {code}: {said}")
+            raise RuntimeError(f"the ranks ended with code {code}: {stderr}")
 
     def answers(self, ranks: int, module: str, *arguments: str) -> Iterator[Any]:
-        """The lines of JSON that a module of this package prints on rank 0."""
-        tiny: Sequence[str] = ["--tiny"] if self.tiny else []
-        for line in self.job(ranks, "-m", module, *arguments, *tiny):
-            yield json.loads(line)
+        """Launch a module on `ranks` ranks, and return an iterator over its JSON output lines."""
+        tiny = ["--tiny"] if self.tiny else []
+        return map(json.loads, self.job(ranks, "-m", module, *arguments, *tiny))

@@ -1,8 +1,8 @@
-"""A script as users have it, with `hpctrain.attach` or, where torch's variables are set, with DDP.
+"""A typical custom training loop, with `hpctrain.attach`, or with DDP if torch's variables are set.
 
     tools/launch 2 -- python -m hpctrain run [--ddp] --out FOLDER benchmarks/gpu/loop.py cuda [stop]
 
-With "stop" it is asked to stop in mid-training; without, it goes on to the end.
+With "stop" it signals itself to stop in mid-training; without, it runs or resumes to the end.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the GPU's speed is measured on: GPT-2's size with its vocabulary, and ResNet-50."""
+"""Models and synthetic data for the GPU speed benchmark: GPT-2-sized tokens and ResNet-50."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ VOCABULARY = 50_304
 
 
 def tokens(count: int, context: int, vocabulary: int) -> tuple[TensorDataset, TensorDataset]:
-    """Random windows, to train on and held out: data.kind = "benchmarks.gpu.models:tokens"."""
+    """Return training and validation sets of random token sequences, for use as a `data.kind`."""
     random = torch.Generator().manual_seed(0)
     windows = torch.randint(vocabulary, (count, context + 1), generator=random)
     data = TensorDataset(windows[:, :-1].contiguous(), windows[:, 1:].contiguous())
@@ -24,7 +24,7 @@ def tokens(count: int, context: int, vocabulary: int) -> tuple[TensorDataset, Te
 
 
 def write_images(folder: Path, count: int, side: int) -> None:
-    """Random photographs as the files of data.kind = "idx"."""
+    """Write random images and labels in the IDX format that data.kind = "idx" reads."""
     random = np.random.default_rng(0)
     for name, n in (("train", count), ("t10k", 2)):
         for kind, shape in (("images-idx3", (n, 3, side, side)), ("labels-idx1", (n,))):
@@ -34,40 +34,39 @@ def write_images(folder: Path, count: int, side: int) -> None:
 
 
 class Bottleneck(nn.Module):
-    """(B, C, H, W) -> (B, 4 wide, H / stride, W / stride)."""
+    """ResNet bottleneck block: (B, C, H, W) -> (B, 4 width, H / stride, W / stride)."""
 
-    def __init__(self, came: int, wide: int, stride: int) -> None:
+    def __init__(self, channels: int, width: int, stride: int) -> None:
         super().__init__()
         self.inner = nn.Sequential(
-            nn.Conv2d(came, wide, 1, bias=False), nn.BatchNorm2d(wide), nn.ReLU(inplace=True),
-            nn.Conv2d(wide, wide, 3, stride, 1, bias=False), nn.BatchNorm2d(wide),
+            nn.Conv2d(channels, width, 1, bias=False), nn.BatchNorm2d(width), nn.ReLU(inplace=True),
+            nn.Conv2d(width, width, 3, stride, 1, bias=False), nn.BatchNorm2d(width),
             nn.ReLU(inplace=True),
-            nn.Conv2d(wide, 4 * wide, 1, bias=False), nn.BatchNorm2d(4 * wide),
+            nn.Conv2d(width, 4 * width, 1, bias=False), nn.BatchNorm2d(4 * width),
         )  # fmt: skip
-        self.past: nn.Module = nn.Identity()
-        if stride > 1 or came != 4 * wide:
-            self.past = nn.Sequential(
-                nn.Conv2d(came, 4 * wide, 1, stride, bias=False), nn.BatchNorm2d(4 * wide)
+        self.shortcut: nn.Module = nn.Identity()
+        if stride > 1 or channels != 4 * width:
+            self.shortcut = nn.Sequential(
+                nn.Conv2d(channels, 4 * width, 1, stride, bias=False), nn.BatchNorm2d(4 * width)
             )
 
     def forward(self, images: Tensor) -> Tensor:
-        return torch.relu(self.inner(images) + self.past(images))
+        return torch.relu(self.inner(images) + self.shortcut(images))
 
 
-def resnet50(spec: Spec, layers: tuple[int, ...] = (3, 4, 6, 3), wide: int = 64) -> nn.Module:
-    """K. He et al. 2015 (arXiv 1512.03385), the stride in the middle: (B, 3, H, W) -> (B, classes).
+def resnet50(spec: Spec, layers: tuple[int, ...] = (3, 4, 6, 3), width: int = 64) -> nn.Module:
+    """Build ResNet-50, (B, 3, H, W) -> (B, classes), for use as a `model.kind`.
 
-    A model.kind = "benchmarks.gpu.models:resnet50".
+    Follows K. He et al. 2015 (arXiv 1512.03385), with the stride in the 3 x 3 convolution.
     """
     blocks: list[nn.Module] = [
-        nn.Conv2d(spec.input_shape[0], wide, 7, 2, 3, bias=False), nn.BatchNorm2d(wide),
+        nn.Conv2d(spec.input_shape[0], width, 7, 2, 3, bias=False), nn.BatchNorm2d(width),
         nn.ReLU(inplace=True), nn.MaxPool2d(3, 2, 1),
     ]  # fmt: skip
-    came = wide
+    channels = width
     for stage, count in enumerate(layers):
         for number in range(count):
-            here = wide << stage
-            blocks.append(Bottleneck(came, here, 2 if stage and not number else 1))
-            came = 4 * here
-    head = [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(came, spec.n_outputs)]
+            blocks.append(Bottleneck(channels, width << stage, 2 if stage and not number else 1))
+            channels = 4 * width << stage
+    head = [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, spec.n_outputs)]
     return nn.Sequential(*blocks, *head)

@@ -1,22 +1,22 @@
-"""How many kernels a step starts, counted on the CPU: hpctrain beside plain DDP.
+"""Count the kernels that a training step would launch, on the CPU, for hpctrain and plain DDP.
 
     python -m benchmarks.gpu.operations
 
-A GPT of 124 M parameters on short windows, since their length changes no count; one rank, AdamW,
-gradients clipped. Counted is each operation of torch that is more than a view, forward, backward
-and update; and how many tensors of the parameters' size those touch that do nothing but go over the
-parameters, gradients or moments. The difference between a long and a short training leaves out
-start and end.
+The model is a GPT of 124 M parameters on short sequences, whose length changes no count, on one
+rank with AdamW and gradient clipping. Every torch operation of the forward pass, backward pass and
+update is counted, except views. So are the passes over memory of the parameters' size by operations
+that touch only parameters, gradients or moments. Taking the difference between a long and a short
+training excludes startup and shutdown.
 """
 
 from __future__ import annotations
 
-import contextlib
 import io
-import tempfile
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
+from contextlib import redirect_stdout
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
@@ -60,20 +60,14 @@ PARAMETERS.add(TOTAL)
 
 
 class Count(TorchDispatchMode):
-    """Of operations by name; under PASSES the entries that passes over parameters touch."""
+    """Counts torch operations by name, and under `PASSES` the parameter elements they touch."""
 
     def __init__(self) -> None:
         super().__init__()
         self.found: Counter[str] = Counter()
 
-    def __torch_dispatch__(
-        self,
-        func: Any,
-        types: Any,
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-    ) -> Any:
-        """Note one operation."""
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run and count one operation."""
         result = func(*args, **(kwargs or {}))
         name = str(func)
         if not func.is_view and "empty" not in name and not name.startswith("profiler"):
@@ -87,19 +81,15 @@ class Count(TorchDispatchMode):
 
 
 def of_hpctrain(steps: int) -> Counter[str]:
-    """A configured run."""
-    tree, said = TREE | {"train": {"steps": steps}}, io.StringIO()
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        contextlib.redirect_stdout(said),
-        Count() as count,
-    ):
+    """Count the operations of a configured hpctrain run of `steps` steps."""
+    tree = TREE | {"train": {"steps": steps}}
+    with TemporaryDirectory() as folder, redirect_stdout(io.StringIO()), Count() as count:
         run_on(World(mpi.start()), from_mapping(tree), Options(out=Path(folder) / "run"))
     return count.found
 
 
 def of_ddp(steps: int) -> Counter[str]:
-    """torch's DistributedDataParallel around the same model."""
+    """Count the operations of `steps` steps of the same model with DistributedDataParallel."""
     run = from_mapping(TREE | {"train": {"steps": steps}}).run
     data = run.data.load(mpi.start().node(), 0)
     model = torch.nn.parallel.DistributedDataParallel(run.model.build(data.spec))
@@ -108,26 +98,22 @@ def of_ddp(steps: int) -> Counter[str]:
     with Count() as count:
         for _ in range(steps):
             optimizer.zero_grad()
-            _loss(model(inputs), targets).backward()
+            F.cross_entropy(model(inputs).flatten(0, -2), targets.flatten()).backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
     return count.found
 
 
-def _loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    return F.cross_entropy(outputs.flatten(0, -2), targets.flatten())
-
-
-def per_step(way: Callable[[int], Counter[str]]) -> Counter[str]:
-    """Operations of one step."""
-    short, long = way(SHORT), way(LONG)
+def per_step(count_ops: Callable[[int], Counter[str]]) -> Counter[str]:
+    """Return the operations per step, from the difference between a long and a short run."""
+    short, long = count_ops(SHORT), count_ops(LONG)
     return Counter({name: (long[name] - short[name]) / (LONG - SHORT) for name in long})
 
 
 def main() -> None:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     ours, theirs = per_step(of_hpctrain), per_step(of_ddp)
-    passes = [found.pop(PASSES) / TOTAL for found in (ours, theirs)]
+    passes = [counts.pop(PASSES) / TOTAL for counts in (ours, theirs)]
     print(f"{'':50} hpctrain    DDP")
     for name in sorted({*ours, *theirs}, key=lambda name: theirs[name] - ours[name]):
         if ours[name] != theirs[name]:

@@ -1,6 +1,7 @@
-"""Right or wrong: configured runs of two ranks on the CPU and on the GPU, some stopped and resumed.
+"""Check that GPU runs reach the same loss as CPU runs, also when stopped and resumed.
 
-Two ranks share the GPU where there is only one. `loop.py` has the same for loops of one's own.
+The runs have two ranks, which share the GPU if there is only one. `loop.py` is the custom training
+loop that is checked in the same way.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ BASE: Tree = {
     "evaluate": {"every_epochs": 0},
     "record": {"progress": "none"},
 }
-"""Within 12 steps its loss falls by 0.3, so that a wrong sum shows."""
+"""The base configuration. Its loss falls by 0.3 within 12 steps, so a wrong all-reduce shows."""
 APART: Tree = {"exchange": {"kind": "none"}}
 SPARSE = {"density": 0.1, "dense_below": 20, "hierarchy": False}
 CASES: dict[str, Tree] = {
@@ -48,26 +49,26 @@ CASES: dict[str, Tree] = {
 RESUMED = ("topk", "adamw, clipped, sharded", "leader")
 LOOPS = {"attach and track": [], "DDP and track": ["--ddp"]}
 CLOSE = 0.01
-"""Most that a loss may differ from the CPU's after 12 steps."""
+"""The largest allowed difference from the CPU's loss after 12 steps."""
 
 
 def right(bench: Bench) -> None:
-    """Configured runs."""
+    """Compare the GPU's and the CPU's loss for each configuration in `CASES`."""
     with tempfile.TemporaryDirectory() as folder:
         for name, losses in bench.answers(2, "benchmarks.gpu.right", folder):
             _judge(bench, f"2 ranks, {name}", losses)
 
 
 def loops(bench: Bench) -> None:
-    """Scripts of one's own, with a rank on each GPU, two at most; there stopped and resumed."""
+    """Compare the CPU's loss of a custom loop with that on up to two GPUs, stopped and resumed."""
     ranks = min(2, bench.n_gpus)
     for name, option in LOOPS.items():
         losses = []
         with tempfile.TemporaryDirectory() as folder:
             for number, parts in enumerate([["cpu"], [bench.device, "stop"], [bench.device]]):
                 command = ["-m", "hpctrain", "run", *option, "--out", f"{folder}/{number > 0}"]
-                said = list(bench.job(ranks, *command, "benchmarks/gpu/loop.py", *parts))
-                losses += [json.loads(line)["loss"] for line in said if line.startswith("{")]
+                lines = list(bench.job(ranks, *command, "benchmarks/gpu/loop.py", *parts))
+                losses += [json.loads(line)["loss"] for line in lines if line.startswith("{")]
         _judge(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
 
 
@@ -83,7 +84,7 @@ def _judge(bench: Bench, name: str, losses: Sequence[float]) -> None:
 
 
 def main() -> None:
-    """One of the two ranks."""
+    """Train every case on the CPU and the GPU as one of two ranks, and print the losses."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", type=Path)
     parser.add_argument("--tiny", action="store_true", help="a dry run on the CPU")
@@ -91,18 +92,18 @@ def main() -> None:
     device = "cpu" if args.tiny else "cuda"
     world = World(mpi.start())
     for name, change in CASES.items():
-        found = []
-        ways = [("cpu", 12), (device, 12), (device, 6, 12)]
-        for number, (where, *lengths) in enumerate(ways[: 3 if name in RESUMED else 2]):
+        losses = []
+        variants = [("cpu", 12), (device, 12), (device, 6, 12)]
+        for number, (target, *lengths) in enumerate(variants[: 3 if name in RESUMED else 2]):
             for steps in lengths:
-                length = {"steps": steps, "device": where, "share_gpus": True}
+                length = {"steps": steps, "device": target, "share_gpus": True}
                 tree = BASE | change | {"train": length}
                 out = args.folder / f"{name} {number}"
                 with contextlib.redirect_stdout(io.StringIO()):
                     outcome = run_on(world, from_mapping(tree), Options(out=out, resume="auto"))
-            found.append(outcome.results["loss"])
+            losses.append(outcome.results["loss"])
         if world.comm.rank == 0:
-            print(json.dumps([name, found]), flush=True)
+            print(json.dumps([name, losses]), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Speed: a step of hpctrain beside one of plain torch with its best settings, and their memory.
+"""Compare step time and memory of hpctrain with those of plain torch at its best settings.
 
-Both compiled, in bfloat16, with fused AdamW. Both are timed alike: blocks of steps, and one wait
-for the GPU at the end of each. The plain loop has its batch on the GPU already.
+Both are compiled, and use bfloat16 and fused AdamW. Both are timed in blocks of steps, with one GPU
+synchronization at the end of each block. The plain loop's batch is already on the GPU.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from hpctrain.transport import mpi
 
 COPY, PRODUCT = "copy, read and written, GB/s", "bfloat16 matrix product, TFLOP/s"
 BLOCKS = 12
-"""Of steps; the first third warms up."""
+"""Number of timed blocks of steps; the first third is warm-up."""
 
 
 def limits(bench: Bench) -> None:
-    """What the chip gives at best: the later parts are compared with it."""
+    """Measure the peak memory bandwidth and matrix throughput, the baseline of later parts."""
     nbytes = 1 << (22 if bench.tiny else 31)
     source = torch.ones(nbytes // 4, device=bench.device)
     target = torch.empty_like(source)
@@ -50,7 +50,7 @@ def limits(bench: Bench) -> None:
 
 
 def select(bench: Bench) -> None:
-    """The largest entries of a gradient, beside the exact `torch.topk`."""
+    """Time the top-k selection of a gradient's largest elements against `torch.topk`."""
     n = 10**6 if bench.tiny else 10**8
     vector = torch.randn(n, device=bench.device) * torch.randn(n, device=bench.device).exp()
     for density in (0.01, 0.001):
@@ -64,7 +64,7 @@ def select(bench: Bench) -> None:
 
 
 def median_ms(bench: Bench, run: Callable[[], object], repeats: int = 20) -> float:
-    """Median time of a call, the GPU's work included."""
+    """Return the median time of a call in milliseconds, including the GPU's work."""
     times = []
     for _ in range(3 + (2 if bench.tiny else repeats)):
         wait(bench)
@@ -82,53 +82,47 @@ def wait(bench: Bench) -> None:
 
 @dataclass(frozen=True)
 class Task:
-    """One model, and how it is trained."""
+    """A model and the configuration with which its training step is timed."""
 
     name: str
     tables: Tree
     block: int
-    """Steps of a block."""
+    """Number of steps per timed block."""
     tflop: float = 0.0
-    """Of the matrix products of a step; 0: not counted."""
+    """TFLOP of the matrix products in one step; 0 if not counted."""
 
 
 def gpt(bench: Bench, folder: Path) -> Task:
-    """GPT-2's 124 million parameters, 16 x 1,024 tokens."""
-    layers, wide, context, batch, words = 12, 768, 1024, 16, VOCABULARY
+    """Return the workload of GPT-2 with 124 million parameters on 16 x 1,024 tokens."""
+    layers, width, context, batch, vocab = 12, 768, 1024, 16, VOCABULARY
     if bench.tiny:
-        layers, wide, context, batch, words = 1, 32, 16, 2, 512
-    arguments = {"count": 8 * batch, "context": context, "vocabulary": words}
-    tables: Tree = {
-        "data": {
-            "kind": "benchmarks.gpu.models:tokens",
-            "args": arguments,
-            "n_outputs": words,
-        },
-        "model": {"kind": "gpt", "n_layer": layers, "n_head": wide // 64 or 1, "d_model": wide},
+        layers, width, context, batch, vocab = 1, 32, 16, 2, 512
+    arguments = {"count": 8 * batch, "context": context, "vocabulary": vocab}
+    config: Tree = {
+        "data": {"kind": "benchmarks.gpu.models:tokens", "args": arguments, "n_outputs": vocab},
+        "model": {"kind": "gpt", "n_layer": layers, "n_head": width // 64 or 1, "d_model": width},
         "batch": {"batch_global": batch},
     }
-    # Forward and twice that backward; 12 squares a layer and the scores of all tokens, attention.
-    of_a_token = 6 * (12 * layers * wide**2 + words * wide) + 12 * layers * wide * context
-    return Task(
-        "GPT of 124 M", tables, 2 if bench.tiny else 10, 1e-12 * of_a_token * batch * context
-    )
+    # Per token, forward and backward: 12 square matrices per layer, the logits, and attention.
+    flop = 6 * (12 * layers * width**2 + vocab * width) + 12 * layers * width * context
+    return Task("GPT of 124 M", config, 2 if bench.tiny else 10, 1e-12 * flop * batch * context)
 
 
 def resnet(bench: Bench, folder: Path) -> Task:
-    """ResNet-50, 128 images of 224 x 224."""
+    """Return the workload of ResNet-50 on 128 images of 224 x 224."""
     batch, side = (4, 32) if bench.tiny else (128, 224)
     write_images(folder, 8 * batch, side)
-    keys = {"layers": [1, 1], "wide": 8} if bench.tiny else {}
-    tables: Tree = {
+    keys = {"layers": [1, 1], "width": 8} if bench.tiny else {}
+    config: Tree = {
         "data": {"kind": "idx", "root": str(folder), "folder": "."},
         "model": {"kind": "benchmarks.gpu.models:resnet50", "args": keys},
         "batch": {"batch_global": batch},
     }
-    return Task("ResNet-50", tables, 2 if bench.tiny else 10)
+    return Task("ResNet-50", config, 2 if bench.tiny else 10)
 
 
 def step(make: Callable[[Bench, Path], Task], bench: Bench) -> None:
-    """A step's time and memory."""
+    """Record the step time and peak memory of a workload with plain torch and with hpctrain."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         task = make(bench, folder)
@@ -145,16 +139,16 @@ def step(make: Callable[[Bench, Path], Task], bench: Bench) -> None:
             "checkpoint": {"at_end": False},
             "record": {"progress": "none", "every_steps": task.block},
         }
-        ways: dict[str, Callable[[], float]] = {
+        timers: dict[str, Callable[[], float]] = {
             "plain torch": partial(_plain_ms, bench, tree, task.block),
             "hpctrain": partial(_hpctrain_ms, tree, folder / "run"),
         }
-        found = {who: _measured(bench, way) for who, way in ways.items()}
-    plain, ours = found["plain torch"], found["hpctrain"]
-    for who, (ms, peak) in found.items():
+        results = {label: _measured(bench, timer) for label, timer in timers.items()}
+    plain, ours = results["plain torch"], results["hpctrain"]
+    for label, (ms, peak) in results.items():
         text = f"{ms:.2f} ms, {ms / plain[0]:.3f} of plain"
         text += f"; {1e-9 * peak:.1f} GB at most, {peak / plain[1]:.2f}" if peak else ""
-        bench.tell(f"{task.name}: {who}", [ms, peak], text)
+        bench.tell(f"{task.name}: {label}", [ms, peak], text)
     bench.headlines[f"a step of {task.name}, over plain compiled torch's"] = ours[0] / plain[0]
     if plain[1]:
         bench.headlines[f"memory for {task.name}, over plain torch's"] = ours[1] / plain[1]
@@ -163,24 +157,24 @@ def step(make: Callable[[Bench, Path], Task], bench: Bench) -> None:
         bench.headlines[f"{task.name}, share of the matrix rate"] = rate / bench.found[PRODUCT]
 
 
-def _measured(bench: Bench, way: Callable[[], float]) -> tuple[float, int]:
-    """Milliseconds of a step, and the most bytes that its tensors took; 0 on a CPU."""
+def _measured(bench: Bench, timer: Callable[[], float]) -> tuple[float, int]:
+    """Return the milliseconds per step and the peak GPU memory in bytes (0 on a CPU)."""
     if bench.tiny:
-        return way(), 0
+        return timer(), 0
     torch.cuda.empty_cache()
     torch.cuda.reset_peak_memory_stats()
-    return way(), torch.cuda.max_memory_allocated()
+    return timer(), torch.cuda.max_memory_allocated()
 
 
 def _hpctrain_ms(tree: Tree, out: Path) -> float:
     with contextlib.redirect_stdout(io.StringIO()):
         run_on(World(mpi.start()), from_mapping(tree), Options(out=out))
     lines = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
-    return _per_step([(one["time_s"], one["step"]) for one in lines if one["kind"] == "step"])
+    return _per_step([(row["time_s"], row["step"]) for row in lines if row["kind"] == "step"])
 
 
 def _plain_ms(bench: Bench, tree: Tree, block: int) -> float:
-    """The same model and settings in the shortest loop."""
+    """Return the milliseconds per step of the same model and settings in a minimal torch loop."""
     run = from_mapping(tree).run
     sets = run.data.load(mpi.start().node(), 0)
     indices = np.arange(run.batch.batch_global)
@@ -214,6 +208,6 @@ def _plain_ms(bench: Bench, tree: Tree, block: int) -> float:
 
 
 def _per_step(ends: list[tuple[float, int]]) -> float:
-    """Milliseconds, the median over blocks, from (seconds, step) at their ends."""
+    """Return the median milliseconds per step, from (seconds, step) at the end of each block."""
     rates = [1e3 * (b[0] - a[0]) / (b[1] - a[1]) for a, b in pairwise(ends)]
     return statistics.median(rates[len(rates) // 3 :])

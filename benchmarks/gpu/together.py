@@ -1,4 +1,4 @@
-"""All GPUs of this machine in one job: the speed of each, their sums, and a model that they share.
+"""Benchmark all GPUs of this machine in one job: their speed, all-reduce, and a sharded model.
 
     tools/launch 4 -- python -m benchmarks.gpu.together          # as many ranks as GPUs
     tools/launch 2 -- python -m benchmarks.gpu.together --tiny   # on the CPU: a dry run
@@ -31,26 +31,27 @@ def build(device: torch.device) -> nn.Sequential:
 
 
 def shared_beside_whole(device: torch.device) -> float:
-    """Collective. The furthest that a parameter of a shared model is from a whole one's.
+    """Return the largest parameter difference between a sharded and an unsharded model.
 
-    The first is trained by all ranks through `attach`, the other by each alone with all samples.
+    All ranks train the first together through `attach`; each trains the second alone on all
+    samples. Collective.
     """
     comm = mpi.start()
-    spread = fully_shard(build(device), mesh=hpctrain.node_mesh())
-    alone = build(device)
-    optimizer = torch.optim.SGD(spread.parameters(), lr=0.1)
-    plain = torch.optim.SGD(alone.parameters(), lr=0.1)
+    sharded = fully_shard(build(device), mesh=hpctrain.node_mesh())
+    full = build(device)
+    optimizer = torch.optim.SGD(sharded.parameters(), lr=0.1)
+    plain = torch.optim.SGD(full.parameters(), lr=0.1)
     random = torch.Generator().manual_seed(1)
-    with hpctrain.attach(spread, optimizer):
+    with hpctrain.attach(sharded, optimizer):
         for _ in range(STEPS):
             inputs = torch.randn(4 * comm.size, WIDTH, generator=random, dtype=torch.float64)
             samples = inputs.to(device)
-            for model, taken in ((spread, samples[comm.rank :: comm.size]), (alone, samples)):
+            for model, batch in ((sharded, samples[comm.rank :: comm.size]), (full, samples)):
                 model.zero_grad()
-                (model(taken) - taken.flip(1)).square().mean().backward()
+                (model(batch) - batch.flip(1)).square().mean().backward()
             optimizer.step()
             plain.step()
-    pairs = zip(spread.parameters(), alone.parameters(), strict=True)
+    pairs = zip(sharded.parameters(), full.parameters(), strict=True)
     return max(float((a.full_tensor() - b).detach().abs().max()) for a, b in pairs)
 
 
@@ -60,19 +61,19 @@ def main() -> None:
     tiny: bool = parser.parse_args().tiny
     comm = mpi.start()
     device = choose_device("cpu" if tiny else "auto", comm)
-    backend, wide, n_bytes = ("gloo", 256, 1 << 20) if tiny else ("nccl", 8192, 256 << 20)
-    speeds = measure_on(comm, device, backend, str(device), wide, n_bytes)
-    apart = shared_beside_whole(device)
+    backend, width, n_bytes = ("gloo", 256, 1 << 20) if tiny else ("nccl", 8192, 256 << 20)
+    speeds = measure_on(comm, device, backend, str(device), width, n_bytes)
+    error = shared_beside_whole(device)
     if comm.rank == 0:
-        rates = [round(one.tflops, 3) for one in speeds]
-        steps = [round(one.step_ms, 2) for one in speeds]
-        sums = min(one.sums["node"] for one in speeds)
-        verdict = "ok" if apart < FLOAT64_CLOSE else "WRONG"
+        rates = [round(speed.tflops, 3) for speed in speeds]
+        steps = [round(speed.step_ms, 2) for speed in speeds]
+        gb_per_s = min(speed.sums["node"] for speed in speeds)
+        verdict = "ok" if error < FLOAT64_CLOSE else "WRONG"
         for line in (
             (f"{comm.size} ranks, bfloat16 matrix product of each, TFLOP/s", rates),
             (f"{comm.size} ranks, a step of one transformer layer, ms", steps),
-            (f"{comm.size} ranks, a sum over {backend}, GB/s", round(sums, 3)),
-            (f"{comm.size} ranks, fully_shard beside one process", f"{verdict}: {apart:.1e}"),
+            (f"{comm.size} ranks, a sum over {backend}, GB/s", round(gb_per_s, 3)),
+            (f"{comm.size} ranks, fully_shard beside one process", f"{verdict}: {error:.1e}"),
         ):
             print(json.dumps(line), flush=True)
 

@@ -1,6 +1,6 @@
-"""`hpctrain doctor`: facts of every rank, checks over all of them, one report.
+"""The `hpctrain doctor` command: diagnose the software, nodes, network and storage of a job.
 
-`collect` gathers one rank's facts (local); every check is a small function from the facts of all
-ranks to findings; `run` brings them together. To add a check, write the function and name it in
-`checks.CHECKS`.
+`collect_facts.py` gathers one rank's facts locally. Each check is a small function from the facts
+of all ranks to findings, and `run_doctor.py` combines them into one report. To add a check, write
+such a function and call it in `run_checks.py`.
 """

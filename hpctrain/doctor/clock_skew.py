@@ -1,4 +1,4 @@
-"""How far the nodes' clocks differ: logs, deadlines and file times come from them."""
+"""Measure and check the clock skew between nodes, which affects logs, deadlines and file times."""
 
 from __future__ import annotations
 
@@ -18,42 +18,38 @@ _TOO_FAR_S = 1.0
 
 @dataclass(frozen=True)
 class NodeClock:
-    """One node's clock beside rank 0's."""
+    """The offset of one node's clock relative to that of rank 0."""
 
     host: str
     ahead_s: float
     within_s: float
-    """The offset is known to this much: half of the quickest message's way and back."""
+    """Uncertainty of the offset: half of the shortest round-trip time."""
 
 
 def measure(comm: Communicator) -> list[NodeClock]:
-    """Collective. Every other node's clock, on rank 0; nothing elsewhere.
+    """Measure the clock offset of every other node; only rank 0 gets the results. Collective.
 
-    Rank 0 and the first rank of each node send each other a few messages, one node at a time.
+    Rank 0 exchanges a few messages with the first rank of each node, one node at a time.
     """
-    topology = comm.topology
-    found = []
-    for node in range(topology.n_nodes):
-        head = topology.ranks_on(node)[0]
-        if head == 0:
-            continue
+    offsets = []
+    for leader, *_ in comm.topology.ranks_by_node[1:]:  # node 0 is that of rank 0
         if comm.rank == 0:
-            found.append(_ask(comm, head))
-        elif comm.rank == head:
+            offsets.append(_ask(comm, leader))
+        elif comm.rank == leader:
             _answer(comm)
     comm.barrier()
-    return found
+    return offsets
 
 
 def check(clocks: Sequence[NodeClock]) -> Iterator[Finding]:
-    """Whether the clocks agree within a second."""
+    """Check that the clocks of all nodes agree within one second."""
     if not clocks:
         return
     worst = max(clocks, key=lambda clock: abs(clock.ahead_s))
-    word = "ahead of" if worst.ahead_s >= 0 else "behind"
+    direction = "ahead of" if worst.ahead_s >= 0 else "behind"
     values = {clock.host: clock.ahead_s for clock in clocks}
     if abs(worst.ahead_s) > _TOO_FAR_S:
-        text = f"{worst.host} is {time_text(abs(worst.ahead_s))} {word} rank 0's node"
+        text = f"{worst.host} is {time_text(abs(worst.ahead_s))} {direction} rank 0's node"
         fix = "tell the site: its nodes should keep time by NTP; logs and deadlines rely on it"
         yield Finding("clocks", "warning", text, fix, {"ahead_s": values})
     else:
@@ -62,22 +58,24 @@ def check(clocks: Sequence[NodeClock]) -> Iterator[Finding]:
         yield Finding("clocks", "ok", text, values={"ahead_s": values})
 
 
-def _ask(comm: Communicator, head: int) -> NodeClock:
-    theirs = np.zeros(1)
-    best = NodeClock(comm.topology.hosts[head], 0.0, float("inf"))
+def _ask(comm: Communicator, peer: int) -> NodeClock:
+    """Estimate a peer's clock offset from the fastest of several round trips. Runs on rank 0."""
+    peer_time = np.zeros(1)
+    best = NodeClock(comm.topology.hosts[peer], 0.0, float("inf"))
     for _ in range(_ROUNDS):
         sent_s = time.time()
-        comm.isend(np.zeros(1), head).wait()
-        comm.irecv(theirs, head).wait()
+        comm.isend(np.zeros(1), peer).wait()
+        comm.irecv(peer_time, peer).wait()
         arrived_s = time.time()
-        within_s = (arrived_s - sent_s) / 2
-        if within_s < best.within_s:
-            best = NodeClock(best.host, float(theirs[0]) - (sent_s + arrived_s) / 2, within_s)
+        half_trip_s = (arrived_s - sent_s) / 2
+        if half_trip_s < best.within_s:
+            best = NodeClock(best.host, float(peer_time[0]) - (sent_s + arrived_s) / 2, half_trip_s)
     return best
 
 
 def _answer(comm: Communicator) -> None:
-    asked = np.zeros(1)
+    """Answer each of rank 0's clock probes with this node's current time."""
+    request = np.zeros(1)
     for _ in range(_ROUNDS):
-        comm.irecv(asked, 0).wait()
+        comm.irecv(request, 0).wait()
         comm.isend(np.array([time.time()]), 0).wait()

@@ -1,6 +1,7 @@
-"""Gathers one rank's facts. Local; a part that fails is written down as unknown and ends nothing.
+"""Collect one rank's environment facts for `hpctrain doctor`, without any communication.
 
-Before MPI starts: it runs child processes (git, squeue, the probe).
+A fact that cannot be determined is recorded as unknown and does not stop the command. Collect them
+before MPI is initialized, because this runs child processes (git, squeue, the import probe).
 """
 
 from __future__ import annotations
@@ -57,15 +58,15 @@ _IMAGE = Path("/.singularity.d/labels.json")
 def collect(
     launch: Launch, environment: Mapping[str, str], *, alone: bool, first_on_node: bool
 ) -> Facts:
-    """One rank's facts, without MPI. Local.
+    """Collect the versions, hardware and limits of this rank, without initializing MPI. Local.
 
     Args:
-        launch: What the launcher says.
-        environment: This process's variables; only harmless ones are kept.
-        alone: Whether MPI will not be started: then the probe loads its library.
-        first_on_node: Whether this rank loads torch and Horovod on behalf of its node.
+        launch: Rank and world size according to the launcher.
+        environment: This process's environment variables; only harmless ones are kept.
+        without_mpi: True if MPI will not be initialized; the import probe then loads its library.
+        first_on_node: True if this rank probes torch and Horovod on behalf of its node.
     """
-    parts: dict[str, Callable[[], Any]] = {
+    collectors: dict[str, Callable[[], Any]] = {
         "versions": lambda: _versions(first_on_node),
         "processor": recorded.processor,
         "boot_id": lambda: Path("/proc/sys/kernel/random/boot_id").read_text().strip(),
@@ -85,16 +86,16 @@ def collect(
         "user_site": _user_site,
     }
     if launch.rank == 0:
-        parts["allocation"] = lambda: job_allocation.find(environment)
+        collectors["allocation"] = lambda: job_allocation.find(environment)
     if first_on_node:
         stages = ("torch", "horovod", "mpi") if alone else ("torch", "horovod")
-        parts["probe"] = lambda: probe((*stages, "numba"))
-    found: dict[str, Any] = {"versions": {}}
+        collectors["probe"] = lambda: probe((*stages, "numba"))
+    values: dict[str, Any] = {"versions": {}}
     unknown: dict[str, str] = {}
-    for name, part in parts.items():
+    for name, collector in collectors.items():
         try:
-            found[name] = part()
-        except Exception as error:  # whatever it is, the report goes on without this fact
+            values[name] = collector()
+        except Exception as error:  # the report continues without this fact
             unknown[name] = f"{type(error).__name__}: {error}"
     return Facts(
         rank=launch.rank,
@@ -105,28 +106,28 @@ def collect(
         topology={name: environment[name] for name in _TOPOLOGY if name in environment},
         settings={name: environment[name] for name in _SETTINGS if name in environment},
         unknown=unknown,
-        **found,
+        **values,
     )
 
 
-def with_mpi(facts: Facts, rank: int, size: int, said: Mapping[str, str]) -> Facts:
-    """The facts once MPI has been started. Local.
+def with_mpi(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:
+    """Return a copy of a rank's facts with the details of the initialized MPI library. Local.
 
     Args:
-        facts: From before.
-        rank: By MPI.
-        size: By MPI.
-        said: `mpi.facts()`.
+        facts: The facts collected before MPI was initialized.
+        rank: This rank according to MPI.
+        size: The world size according to MPI.
+        mpi_info: The result of `mpi.get_mpi_info()`.
     """
     loaded = loaded_library()
     mpi = Mpi(
         rank=rank,
         size=size,
-        library=said["mpi_library"],
-        standard=said["mpi_standard"],
-        thread_level=said["mpi_thread_level"],
-        mpi4py=said["mpi4py"],
-        allreduce=said["allreduce"],
+        library=mpi_info["mpi_library"],
+        standard=mpi_info["mpi_standard"],
+        thread_level=mpi_info["mpi_thread_level"],
+        mpi4py=mpi_info["mpi4py"],
+        allreduce=mpi_info["allreduce"],
         loaded=None if loaded is None else str(loaded),
         transports=_libraries_in_memory(),
     )
@@ -134,13 +135,13 @@ def with_mpi(facts: Facts, rank: int, size: int, said: Mapping[str, str]) -> Fac
 
 
 def _versions(first_on_node: bool) -> dict[str, str | None]:
-    found = recorded.versions()
+    versions = recorded.versions()
     # Once per node: git reads many files, and the ranks of a node read the same ones.
     state = recorded.git_state(Path(hpctrain.__file__).parent) if first_on_node else None
     if state:
         changed = " with changes" if state["dirty"] else ""
-        found["git"] = f"{state['commit'][:12]}{changed}"
-    return found
+        versions["git"] = f"{state['commit'][:12]}{changed}"
+    return versions
 
 
 def _gpus(environment: Mapping[str, str]) -> Gpus:
@@ -149,24 +150,25 @@ def _gpus(environment: Mapping[str, str]) -> Gpus:
     visible = f"{names[0]}={environment[names[0]]}" if names else None
     if not devices:
         return Gpus(devices=[], visible=visible)
-    seen = gpu_assignment.identities()
-    near = [gpu_assignment.cores_near(index) for index in range(len(seen))]
-    return Gpus(devices=devices, visible=visible, torch_count=len(seen), seen=seen, near=near)
+    gpu_ids = gpu_assignment.identities()
+    near = [gpu_assignment.cores_near(index) for index in range(len(gpu_ids))]
+    return Gpus(devices=devices, visible=visible, torch_count=len(gpu_ids), seen=gpu_ids, near=near)
 
 
 def _fabric() -> list[str]:
-    found = []
+    """Return the node's InfiniBand and Slingshot (cxi) devices, such as "infiniband/mlx5_0"."""
+    devices = []
     for kind in ("infiniband", "cxi"):
         folder = Path("/sys/class") / kind
         if folder.is_dir():
-            found += [f"{kind}/{entry.name}" for entry in sorted(folder.iterdir())]
-    return found
+            devices += [f"{kind}/{entry.name}" for entry in sorted(folder.iterdir())]
+    return devices
 
 
 def _container(environment: Mapping[str, str]) -> Container | None:
-    if named := recorded.container(environment):
+    if variables := recorded.container(environment):
         labels = json.loads(_IMAGE.read_text()) if _IMAGE.is_file() else {}
-        image = named.get("APPTAINER_CONTAINER") or named.get("SINGULARITY_CONTAINER")
+        image = variables.get("APPTAINER_CONTAINER") or variables.get("SINGULARITY_CONTAINER")
         texts = {str(name): str(value) for name, value in labels.items()}
         return Container(kind="apptainer", image=image, labels=texts)
     return Container(kind="docker") if Path("/.dockerenv").exists() else None

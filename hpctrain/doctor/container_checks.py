@@ -1,4 +1,4 @@
-"""Checks of the container: image and its MPI family, namespaces, packages from outside."""
+"""Doctor checks of containers: the image and its MPI family, namespaces and user packages."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, name_ranks
+from hpctrain.doctor.finding import Finding
 from hpctrain.doctor.software_checks import mpi_family
-from hpctrain.transport.topology import Topology
+from hpctrain.transport.topology import Topology, name_ranks
 
 _LABEL_MPI = "org.hpctrain.mpi"
 _SINGLE_COPY = (
@@ -20,13 +20,13 @@ _SINGLE_COPY = (
 
 
 def container(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Which image the ranks run in, and whether its MPI is the one that was loaded."""
+    """Check that all ranks run in the same image, and that it matches the loaded MPI library."""
     outside = [rank.rank for rank in ranks if rank.container is None]
     if len(outside) == len(ranks):
         yield Finding("container", "ok", "none", values={"kind": None})
         return
-    found = next(rank.container for rank in ranks if rank.container)
-    values = found.model_dump()
+    info = next(rank.container for rank in ranks if rank.container)
+    values = info.model_dump()
     if outside:
         text = f"{name_ranks(outside)} run outside of the container of the others"
         fix = "start all ranks alike: mpirun -n 4 apptainer exec IMAGE hpctrain ..."
@@ -37,9 +37,9 @@ def container(ranks: Sequence[Facts]) -> Iterator[Finding]:
         text = f"ranks run in different images: {', '.join(images)}"
         yield Finding("container", "fault", text, "start all ranks from one image")
         return
-    named = Path(found.image).name if found.image else "image unknown"
-    yield Finding("container", "ok", f"{found.kind}, {named}", values=values)
-    family, mpi = found.labels.get(_LABEL_MPI), ranks[0].mpi
+    image = Path(info.image).name if info.image else "image unknown"
+    yield Finding("container", "ok", f"{info.kind}, {image}", values=values)
+    family, mpi = info.labels.get(_LABEL_MPI), ranks[0].mpi
     if family and mpi and mpi_family(mpi.library) not in (family, None):
         yield Finding(
             "container",
@@ -51,20 +51,19 @@ def container(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
-    """Ranks of a node in different user namespaces cannot copy from each other's memory."""
-    apart = []
-    for node in range(topology.n_nodes):
-        members = topology.ranks_on(node)
+    """Check that the ranks of a node share a user namespace, as cross-memory attach requires."""
+    hosts = []
+    for members in topology.ranks_by_node:
         spaces = {ranks[rank].user_namespace for rank in members} - {None}
         if len(spaces) > 1:
-            apart.append(ranks[members[0]].host)
-    if not apart:
+            hosts.append(ranks[members[0]].host)
+    if not hosts:
         return
-    told = [name for name in _SINGLE_COPY if name in ranks[0].settings]
-    text = f"the ranks of a node ({apart[0]}) are in different user namespaces"
-    values = {"hosts": apart, "settings": told}
-    if told:
-        text += f"; {' and '.join(told)} set"
+    settings = [name for name in _SINGLE_COPY if name in ranks[0].settings]
+    text = f"the ranks of a node ({hosts[0]}) are in different user namespaces"
+    values = {"hosts": hosts, "settings": settings}
+    if settings:
+        text += f"; {' and '.join(settings)} set"
         yield Finding("namespaces", "note", text, values=values)
         return
     yield Finding(
@@ -78,7 +77,7 @@ def namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
 
 
 def user_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Packages of ~/.local hide the ones of the image."""
+    """Warn if Python in a container reads packages from ~/.local, which shadow the image's."""
     leaking = [rank.rank for rank in ranks if rank.container and rank.user_site]
     if leaking:
         folder = ranks[leaking[0]].user_site

@@ -1,6 +1,7 @@
-"""What one rank knows of its process, its node and its container; travels to rank 0 as JSON.
+"""Data model of what `hpctrain doctor` learns about one rank's process, node and container.
 
-None, or a name in `unknown`, means that it could not be found out; nothing is guessed.
+The facts are all-gathered as JSON. None, or an entry in `unknown`, means that a fact could not be
+determined; nothing is guessed.
 """
 
 from __future__ import annotations
@@ -11,42 +12,42 @@ from hpctrain.config_base import Table
 
 
 class Space(Table):
-    """A folder's file system."""
+    """Type, size and free space of the file system that holds a directory."""
 
     folder: str
     type: str | None
-    """As /proc/self/mounts names it: "ext4", "lustre", "tmpfs"."""
+    """The type in /proc/self/mounts, such as "ext4", "lustre" or "tmpfs"."""
     free_bytes: int
     total_bytes: int
     writable: bool
 
 
 class Gpus(Table):
-    """The accelerators that this rank sees."""
+    """The GPUs of a node, and those that are visible to this rank."""
 
     devices: list[str]
     """Device files of the node, without /dev/."""
     visible: str | None = None
     """CUDA_VISIBLE_DEVICES, ROCR_VISIBLE_DEVICES or HIP_VISIBLE_DEVICES, as NAME=value."""
     torch_count: int | None = None
-    """What torch sees; None: torch was not asked, as there is no device file."""
+    """Number of GPUs that torch sees; None if there is no device file, so torch was not queried."""
     seen: list[str] = Field(default_factory=list)
-    """Their identities, in torch's order; equal where two ranks see the same one."""
+    """IDs of the visible GPUs in torch's order; ranks that see the same GPU get the same ID."""
     near: list[list[int]] = Field(default_factory=list)
-    """For each of these the logical processors that it hangs on; empty where nobody says."""
+    """The logical CPUs local to each visible GPU; empty if unknown."""
 
 
 class Container(Table):
-    """The container this rank runs in."""
+    """The runtime, image and labels of the container in which a rank runs."""
 
     kind: str
-    """Which software: "apptainer" (also Singularity) or "docker"."""
+    """The container runtime: "apptainer" (also for Singularity) or "docker"."""
     image: str | None = None
     labels: dict[str, str] = Field(default_factory=dict)
 
 
 class Mpi(Table):
-    """What the MPI library says."""
+    """Rank, world size, version and thread level reported by the initialized MPI library."""
 
     rank: int
     size: int
@@ -56,38 +57,38 @@ class Mpi(Table):
     mpi4py: str
     allreduce: str
     loaded: str | None
-    """Path of the libmpi in memory."""
+    """Path of the loaded libmpi."""
     transports: list[str]
-    """Communication libraries in memory: "ucx", "libfabric", ...; Open MPI loads some unused."""
+    """Loaded communication libraries, such as "ucx"; Open MPI also loads some it does not use."""
 
 
 class Probe(Table):
-    """What a process of its own said that loaded torch, Horovod or MPI for us."""
+    """The result of test-importing torch, Horovod, MPI and numba in a child process."""
 
     torch: dict[str, str | bool | None] | None = None
     horovod: dict[str, str | bool | list[str] | None] | None = None
     mpi: dict[str, str | None] | None = None
     numba: dict[str, str] | None = None
     problems: dict[str, str] = Field(default_factory=dict)
-    """Stage that failed -> why."""
+    """The error message of each library that failed to import."""
 
 
 class Allocation(Table):
-    """The batch job around us, asked for on rank 0 only."""
+    """The SLURM or PBS job in which this process runs; only rank 0 queries it."""
 
     scheduler: str
     job: str
     nodes: int | None = None
     seconds_left: float | None = None
     source: str = ""
-    """Where the time left was read, or why it could not be."""
+    """The source of `seconds_left`, or the reason why it is unknown."""
 
 
 class Facts(Table):
-    """All of it, for one rank."""
+    """The software versions, hardware, limits and MPI details that doctor collects on one rank."""
 
     rank: int
-    """By the launcher, before MPI is started; by MPI afterwards."""
+    """The rank according to the launcher, and according to MPI once that is initialized."""
     host: str
     launcher: str
     launcher_family: str
@@ -95,11 +96,11 @@ class Facts(Table):
     versions: dict[str, str | None]
     processor: str | None = None
     boot_id: str | None = None
-    """Equal for two ranks exactly if they run on the same kernel."""
+    """The kernel's boot ID, which two ranks share exactly if they run on the same kernel."""
     user_namespace: str | None = None
     in_user_namespace: bool | None = None
     cores: list[int] | None = None
-    """Logical processors this process may use."""
+    """The logical CPUs that this process may use."""
     cores_of_node: int | None = None
     omp_threads: int | None = None
     """OMP_NUM_THREADS, None if it is not set to a number."""
@@ -111,19 +112,19 @@ class Facts(Table):
     open_files: int | None = None
     temporary: Space | None = None
     tmpdir_letters: int | None = None
-    """Of its path, where the sockets of worker processes lie there."""
+    """Length of the TMPDIR path, if DataLoader workers create their sockets there."""
     shared_memory: Space | None = None
     container: Container | None = None
     user_site: str | None = None
-    """The user's own site-packages folder, where this Python reads from it."""
+    """The user's site-packages directory, if it is on this Python's path."""
     topology: dict[str, str] = Field(default_factory=dict)
     """SLURMD_NODENAME, SLURM_TOPOLOGY_ADDR and its pattern, as far as they are set."""
     settings: dict[str, str] = Field(default_factory=dict)
     """Variables that choose MPI's transport."""
     allocation: Allocation | None = None
     probe: Probe | None = None
-    """On the first rank of each node."""
+    """The result of the import probe, on the first rank of each node."""
     mpi: Mpi | None = None
-    """None: MPI was not started."""
+    """Details of the MPI library, or None if MPI was not initialized."""
     unknown: dict[str, str] = Field(default_factory=dict)
-    """Fact -> why it could not be found out."""
+    """The error message of each fact that could not be determined."""

@@ -1,4 +1,4 @@
-"""Which file system a folder lives on, by /proc/self/mounts."""
+"""Determine the type and free space of a directory's file system."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ SHARED = frozenset(
     ("lustre", "gpfs", "beegfs", "ceph", "panfs", "pvfs2", "orangefs", "wekafs", "afs", "cvmfs")
     + ("nfs", "nfs4", "cifs", "smb3", "9p", "virtiofs", "fuse.ceph", "fuse.glusterfs")
 )
-"""Types that are served to several nodes."""
+"""File system types that are served to several nodes."""
 IN_MEMORY = frozenset(("tmpfs", "ramfs", "devtmpfs"))
 
 
 def type_of(folder: Path, mounts: str) -> str | None:
-    """The type of the file system that holds a folder, None if the table does not say. Local.
+    """Look up the type of a directory's file system in the mount table; None if absent. Local.
 
     Args:
         folder: An absolute path without symbolic links.
-        mounts: Text of /proc/self/mounts; a later line hides an earlier one.
+        mounts: The text of /proc/self/mounts; a later line overrides an earlier one.
     """
-    best, found = -1, None
+    best, fs_type = -1, None
     for line in mounts.splitlines():
         fields = line.split(" ")
         if len(fields) < 3:
@@ -31,12 +31,12 @@ def type_of(folder: Path, mounts: str) -> str | None:
         point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[1])
         inside = folder == Path(point) or Path(point) in folder.parents
         if inside and len(point) >= best:
-            best, found = len(point), fields[2]
-    return found
+            best, fs_type = len(point), fields[2]
+    return fs_type
 
 
 def space(folder: Path) -> Space:
-    """Type and free space of a folder's file system. Local.
+    """Return the type, size and free space of a directory's file system. Local.
 
     Raises:
         OSError: the folder does not exist.
@@ -46,11 +46,11 @@ def space(folder: Path) -> Space:
         type_ = type_of(folder, Path("/proc/self/mounts").read_text())
     except OSError:
         type_ = None
-    numbers = os.statvfs(folder)
+    stats = os.statvfs(folder)
     return Space(
         folder=str(folder),
         type=type_,
-        free_bytes=numbers.f_bavail * numbers.f_frsize,
-        total_bytes=numbers.f_blocks * numbers.f_frsize,
+        free_bytes=stats.f_bavail * stats.f_frsize,
+        total_bytes=stats.f_blocks * stats.f_frsize,
         writable=os.access(folder, os.W_OK),
     )

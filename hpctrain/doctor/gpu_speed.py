@@ -1,9 +1,9 @@
-"""What the GPUs do together, in a few seconds: a training step on each, sums between them.
+"""A benchmark of a few seconds that finds slow GPUs and measures their all-reduce bandwidth.
 
-A GPU that is slower than the others is throttled, shared, another model or far from its rank's
-cores, and all ranks wait for it at every step. A matrix product shows the chip alone, the step also
-its memory and what the rank's cores must launch. Sums go through NCCL (RCCL on AMD), as gradients
-do.
+A GPU that is slower than the others is throttled, shared, a different model, or far from its rank's
+cores, and all ranks wait for it at every step. A matrix product measures the chip alone; a training
+step also measures its memory and the kernel launches of the rank's cores. All-reduces use NCCL
+(RCCL on AMD), as gradients do.
 """
 
 from __future__ import annotations
@@ -15,36 +15,39 @@ from functools import partial
 from statistics import median
 
 from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, name_ranks, some
+from hpctrain.doctor.finding import Finding, some
 from hpctrain.errors import BackendError
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.topology import name_ranks
 
 SLOW = 0.8
-"""Below this part of the median speed a GPU is named."""
+"""Fraction of the median speed below which a GPU is reported as slow."""
 _WARM_UP, _REPEATS = 3, 10
 _TITLES = {"node": "inside a node", "cross": "between nodes"}
 
 
 @dataclass(frozen=True)
 class GpuSpeed:
-    """What one rank measured."""
+    """Matrix throughput, step time and all-reduce bandwidth measured on one rank's GPU."""
 
     rank: int
     host: str
     model: str
     tflops: float
-    """Of a matrix product in bfloat16."""
+    """Throughput of a matrix product in bfloat16, in TFLOP/s."""
     step_ms: float
     """Forward, backward and AdamW of one transformer layer in bfloat16."""
     sums: dict[str, float]
-    """Scope -> bus bandwidth in GB/s."""
+    """All-reduce bus bandwidth in GB/s for each scope, "node" or "cross"."""
     network: str = ""
-    """Between nodes, as `nccl_network.taken`."""
+    """The network that NCCL uses between nodes, or "" if unknown."""
 
 
 def measure(comm: Communicator) -> list[GpuSpeed]:
-    """Collective. By rank, on all of them; nothing where not every rank has a whole GPU of its own.
+    """Benchmark every rank's GPU, and return the results in rank order on all ranks. Collective.
+
+    Returns an empty list unless every rank has a full GPU to itself.
 
     Args:
         comm: All ranks.
@@ -59,126 +62,127 @@ def measure(comm: Communicator) -> list[GpuSpeed]:
         if device.type == "cpu" or choose_backend("nccl", comm, device, "native")[0] != "nccl":
             return []
     except BackendError:
-        return []  # another check says so
-    wide = 8192
-    return measure_on(comm, device, "nccl", torch.cuda.get_device_name(device), wide, 64 << 20)
+        return []  # another check reports it
+    return measure_on(comm, device, "nccl", torch.cuda.get_device_name(device), 8192, 64 << 20)
 
 
 def measure_on(
     comm: Communicator, device: object, backend: str, model: str, wide: int, n_bytes: int
 ) -> list[GpuSpeed]:
-    """Collective. The same on one kind of device.
+    """Time a matrix product, a training step and all-reduces on each rank's device. Collective.
 
     Args:
         comm: All ranks.
-        device: This rank's.
-        backend: Of torch.distributed: "nccl", or "gloo" for processors.
-        model: What the device calls itself.
-        wide: Rows and columns of the matrices; the layer has a quarter of it, and takes four
-            sequences of an eighth.
-        n_bytes: Of the sums.
+        device: This rank's device.
+        backend: The torch.distributed backend: "nccl", or "gloo" for CPUs.
+        model: The device's model name.
+        width: Rows and columns of the matrices. The transformer layer is a quarter as wide, and
+            gets four sequences of an eighth of this length.
+        n_bytes: Size of the all-reduces.
     """
     import torch
     import torch.distributed as dist
 
     from hpctrain.transport.nccl_reducer import begin_distributed
 
-    place = torch.device(str(device))
-    wait: Callable[[], None] = torch.cuda.synchronize if place.type == "cuda" else lambda: None
+    target = torch.device(str(device))
+    synchronize: Callable[[], None] = (
+        torch.cuda.synchronize if target.type == "cuda" else lambda: None
+    )
 
-    def seconds(run: Callable[[], object]) -> float:
+    def time_call(run: Callable[[], object]) -> float:
         for _ in range(_WARM_UP):
             run()
-        wait()
+        synchronize()
         began = time.perf_counter()
         for _ in range(_REPEATS):
             run()
-        wait()
+        synchronize()
         return (time.perf_counter() - began) / _REPEATS
 
-    matrix = torch.ones(wide, wide, dtype=torch.bfloat16, device=place)
-    tflops = 2 * wide**3 / seconds(lambda: matrix @ matrix) / 1e12
-    layer = torch.nn.TransformerEncoderLayer(wide // 4, 16, wide, batch_first=True, device=place)
-    optimiser = torch.optim.AdamW(layer.parameters())
-    sequences = torch.ones(4, wide // 8, wide // 4, device=place)
+    matrix = torch.ones(wide, wide, dtype=torch.bfloat16, device=target)
+    tflops = 2 * wide**3 / time_call(lambda: matrix @ matrix) / 1e12
+    layer = torch.nn.TransformerEncoderLayer(wide // 4, 16, wide, batch_first=True, device=target)
+    optimizer = torch.optim.AdamW(layer.parameters())
+    sequences = torch.ones(4, wide // 8, wide // 4, device=target)
 
-    def step() -> None:
-        optimiser.zero_grad()
-        with torch.autocast(place.type, torch.bfloat16):
+    def train_step() -> None:
+        optimizer.zero_grad()
+        with torch.autocast(target.type, torch.bfloat16):
             loss = layer(sequences).float().square().mean()
         loss.backward()
-        optimiser.step()
+        optimizer.step()
 
-    step_ms = 1e3 * seconds(step)
+    step_ms = 1e3 * time_call(train_step)
     store = begin_distributed(backend, comm, 120.0)
     try:
-        topology, vector = comm.topology, torch.zeros(n_bytes // 4, device=place)
-        on = [list(topology.ranks_on(node)) for node in range(topology.n_nodes)]
-        groups = {"node": on, "cross": [[ranks[0] for ranks in on]]}
-        sums = {}
+        topology, vector = comm.topology, torch.zeros(n_bytes // 4, device=target)
+        by_node = [list(ranks) for ranks in topology.ranks_by_node]
+        groups = {"node": by_node, "cross": [[ranks[0] for ranks in by_node]]}
+        rates = {}
         for scope, members in groups.items():
             for ranks in members:
                 if len(ranks) < 2:
                     continue
-                group = dist.new_group(ranks)  # by all ranks, whoever is in it
+                group = dist.new_group(ranks)  # all ranks must call this, members or not
                 if comm.rank in ranks:
-                    took = seconds(partial(dist.all_reduce, vector, group=group))
-                    sums[scope] = 2 * (len(ranks) - 1) / len(ranks) * n_bytes / took / 1e9
+                    took_s = time_call(partial(dist.all_reduce, vector, group=group))
+                    rates[scope] = 2 * (len(ranks) - 1) / len(ranks) * n_bytes / took_s / 1e9
                 comm.barrier()
     finally:
         dist.destroy_process_group()
         del store
     host = topology.hosts[comm.rank]
-    mine = GpuSpeed(comm.rank, host, model, tflops, step_ms, sums, nccl_network.taken())
-    return [GpuSpeed(**said) for said in comm.allgather_json(vars(mine))]
+    speed = GpuSpeed(comm.rank, host, model, tflops, step_ms, rates, nccl_network.taken())
+    return [GpuSpeed(**fields) for fields in comm.allgather_json(vars(speed))]
 
 
-def check(found: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """The slow ones by name, and the slowest sum of each scope."""
-    if not found:
+def check(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
+    """Warn about GPUs that are slower than the median, and report the all-reduce bandwidth."""
+    if not speeds:
         return
-    rate, step = median(one.tflops for one in found), median(one.step_ms for one in found)
-    slow = [one for one in found if one.tflops < SLOW * rate or SLOW * one.step_ms > step]
-    models = some(sorted({one.model for one in found}), 3)
+    rate, step = median(gpu.tflops for gpu in speeds), median(gpu.step_ms for gpu in speeds)
+    slow = [gpu for gpu in speeds if gpu.tflops < SLOW * rate or SLOW * gpu.step_ms > step]
+    models = some(sorted({gpu.model for gpu in speeds}), 3)
     values = {
-        "tflops": {str(one.rank): round(one.tflops, 1) for one in found},
-        "step_ms": {str(one.rank): round(one.step_ms, 2) for one in found},
+        "tflops": {str(gpu.rank): round(gpu.tflops, 1) for gpu in speeds},
+        "step_ms": {str(gpu.rank): round(gpu.step_ms, 2) for gpu in speeds},
         "models": models,
     }
-    middle = f"{rate:.3g} TFLOP/s, steps of a transformer layer in {step:.3g} ms"
+    typical = f"{rate:.3g} TFLOP/s, steps of a transformer layer in {step:.3g} ms"
     if slow:
-        worst = max(slow, key=lambda one: one.step_ms / step + rate / one.tflops)
+        worst = max(slow, key=lambda gpu: gpu.step_ms / step + rate / gpu.tflops)
         yield Finding(
             "gpu_speed",
             "warning",
-            f"{name_ranks([one.rank for one in slow])}: on {worst.host} matrix products at "
+            f"{name_ranks([gpu.rank for gpu in slow])}: on {worst.host} matrix products at "
             f"{worst.tflops:.3g} TFLOP/s and steps in {worst.step_ms:.3g} ms, where the GPUs have "
-            f"{middle}: all ranks wait for the slowest",
+            f"{typical}: all ranks wait for the slowest",
             "look for other programs, heat and power limits there (nvidia-smi -q -d PERFORMANCE), "
             "for cores far from the GPU (the finding gpus), or leave the node out (--exclude)",
             values,
         )
     else:
-        text = f"{models}, bfloat16: matrix products at {middle}, or near it"
+        text = f"{models}, bfloat16: matrix products at {typical}, or near it"
         yield Finding("gpu_speed", "ok", text, values=values)
-    yield from _check_sums(found, ranks)
+    yield from _check_sums(speeds, ranks)
 
 
-def _check_sums(found: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """The slowest sum of each scope, and whether those between nodes go over TCP."""
-    network, told = found[0].network, []
+def _check_sums(speeds: Sequence[GpuSpeed], ranks: Sequence[Facts]) -> Iterator[Finding]:
+    """Report the slowest GPU all-reduce of each scope, and note if NCCL uses TCP between nodes."""
+    network, parts = speeds[0].network, []
     for scope, title in _TITLES.items():
-        here = [one for one in found if scope in one.sums]
-        if here:
-            least = min(here, key=lambda one: one.sums[scope])
+        in_scope = [gpu for gpu in speeds if scope in gpu.sums]
+        if in_scope:
+            least = min(in_scope, key=lambda gpu: gpu.sums[scope])
             over = f" over {network}" if network and scope == "cross" else ""
-            told.append(f"{title}{over} {least.sums[scope]:.3g} GB/s (slowest: {least.host})")
-    if told:
-        asked = {n: v for n, v in ranks[0].settings.items() if n.startswith(("NCCL_", "RCCL_"))}
-        variables = some([f"{name}={value}" for name, value in asked.items()], 6)
-        text = f"{'; '.join(told)}; {variables or 'no NCCL variable is set'}"
-        slowest = {s: min(o.sums[s] for o in found if s in o.sums) for s in found[0].sums}
-        values = {"gb_per_s": slowest, "network": network, "settings": asked}
+            parts.append(f"{title}{over} {least.sums[scope]:.3g} GB/s (slowest: {least.host})")
+    if parts:
+        settings = {n: v for n, v in ranks[0].settings.items() if n.startswith(("NCCL_", "RCCL_"))}
+        variables = some([f"{name}={value}" for name, value in settings.items()], 6)
+        text = f"{'; '.join(parts)}; {variables or 'no NCCL variable is set'}"
+        slowest = {s: min(o.sums[s] for o in speeds if s in o.sums) for s in speeds[0].sums}
+        values = {"gb_per_s": slowest, "network": network, "settings": settings}
         if network == nccl_network.TCP:
             yield Finding("gpu_sums", "note", text, nccl_network.REMEDY, values)
         else:

@@ -1,7 +1,7 @@
-"""Loads torch, Horovod, MPI and numba in a process of its own, so that a crash is a finding.
+"""Test-import torch, Horovod, MPI and numba in a child process, so that a crash can be reported.
 
-`python -m hpctrain.doctor.import_probe torch horovod` prints one line of JSON per stage. Nothing is
-started: no MPI_Init, which login nodes refuse, and no hvd.init.
+`python -m hpctrain.doctor.import_probe torch horovod` prints one line of JSON per library. Nothing
+is initialized: neither MPI_Init, which login nodes refuse, nor hvd.init is called.
 """
 
 from __future__ import annotations
@@ -25,26 +25,28 @@ _TAIL = 300
 
 
 def probe(stages: Sequence[str]) -> Probe:
-    """Load each of `stages` ("torch", "horovod", "mpi", "numba") in one child process. Local.
+    """Import each of `stages` ("torch", "horovod", "mpi", "numba") in one child process. Local.
 
-    Call it before MPI is started: some fabrics do not survive a fork afterwards.
+    Call it before MPI is initialized: some fabrics do not survive a later fork.
     """
     command = [sys.executable, "-m", "hpctrain.doctor.import_probe", *stages]
     package = str(Path(__file__).resolve().parents[2])
     path = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), package)))
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             capture_output=True,
             text=True,
             timeout=_LIMIT_S,
-            # Not what lies in the working directory (Python 3.11).
+            # PYTHONSAFEPATH (Python 3.11) keeps the working directory off the import path.
             env={**os.environ, "PYTHONPATH": path, "PYTHONSAFEPATH": "1"},
             check=False,
         )
-        output, code, errors = done.stdout, done.returncode, done.stderr
-    except subprocess.TimeoutExpired as late:
-        output = late.stdout.decode() if isinstance(late.stdout, bytes) else late.stdout or ""
+        output, code, errors = result.stdout, result.returncode, result.stderr
+    except subprocess.TimeoutExpired as timeout:
+        output = (
+            timeout.stdout.decode() if isinstance(timeout.stdout, bytes) else timeout.stdout or ""
+        )
         code, errors = None, ""
     except OSError as error:
         return Probe(problems={stage: str(error) for stage in stages})
@@ -52,37 +54,37 @@ def probe(stages: Sequence[str]) -> Probe:
 
 
 def read(stages: Sequence[str], output: str, code: int | None, errors: str) -> Probe:
-    """What a probe's output says; a stage without a line is the one it died in. Local.
+    """Parse the import probe's output; the first library without a line crashed or hung. Local.
 
     Args:
-        stages: As asked for.
-        output: Its standard output.
-        code: Its exit code, negative for a signal, None if it was not done in time.
+        stages: The libraries that were to be imported.
+        output: The probe's standard output.
+        code: Its exit code, negative for a signal, or None if it timed out.
         errors: Its standard error.
     """
-    found: dict[str, Any] = {}
+    results: dict[str, Any] = {}
     problems: dict[str, str] = {}
     for line in output.splitlines():
         try:
-            answer = json.loads(line)
-            stage, content, problem = answer["stage"], answer["found"], answer["problem"]
+            row = json.loads(line)
+            stage, content, problem = row["stage"], row["found"], row["problem"]
         except (ValueError, KeyError, TypeError):
-            continue  # libraries print what they like
+            continue  # libraries may print other lines
         if problem is None:
-            found[stage] = content
+            results[stage] = content
         else:
             problems[stage] = problem
-    silent = [stage for stage in stages if stage not in found and stage not in problems]
-    for stage in silent[:1]:
+    missing = [stage for stage in stages if stage not in results and stage not in problems]
+    for stage in missing[:1]:
         if code is None:
             problems[stage] = f"loading it took more than {_LIMIT_S:.0f} s"
         elif code < 0:
             problems[stage] = f"loading it ended the process by signal {-code}"
         else:
             problems[stage] = f"loading it ended the process: {errors.strip()[-_TAIL:]}"
-    for stage in silent[1:]:
-        problems[stage] = f"not tried, as {silent[0]} failed"
-    return Probe(**found, problems=problems)
+    for stage in missing[1:]:
+        problems[stage] = f"not tried, as {missing[0]} failed"
+    return Probe(**results, problems=problems)
 
 
 def _torch() -> dict[str, str | bool | None]:
@@ -123,11 +125,11 @@ def _numba() -> dict[str, str]:
 
 
 def _main(stages: Sequence[str]) -> None:
-    known = {"torch": _torch, "horovod": _horovod, "mpi": _mpi, "numba": _numba}
+    probes = {"torch": _torch, "horovod": _horovod, "mpi": _mpi, "numba": _numba}
     for stage in stages:
         content, problem = None, None
         try:
-            content = known[stage]()
+            content = probes[stage]()
         except (ImportError, OSError, RuntimeError, AttributeError, BackendError) as error:
             problem = f"{type(error).__name__}: {error}"[:_TAIL]
         print(json.dumps({"stage": stage, "found": content, "problem": problem}), flush=True)

@@ -1,4 +1,4 @@
-"""The batch job around this process, and how long it still lasts."""
+"""Detect the SLURM or PBS job of this process, and check its remaining walltime."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _SOON_S = 600.0
 
 
 def find(environment: Mapping[str, str]) -> Allocation | None:
-    """The job by SLURM's or PBS's variables, None outside of a job. Local; rank 0 calls it."""
+    """Return the current SLURM or PBS job and its remaining time, or None outside a job. Local.
+
+    Only rank 0 calls it.
+    """
     if job := environment.get("SLURM_JOB_ID"):
         left, source = _told(environment.get("SLURM_JOB_END_TIME", "")) or _asked("slurm", job)
         nodes = environment.get("SLURM_JOB_NUM_NODES") or environment.get("SLURM_NNODES") or ""
@@ -29,7 +32,7 @@ def find(environment: Mapping[str, str]) -> Allocation | None:
 
 
 def check(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Whether there is time left in the allocation, and whether all its nodes are used."""
+    """Report the job's remaining walltime, and warn if it is less than ten minutes."""
     allocation = ranks[0].allocation
     if allocation is None:
         return
@@ -37,13 +40,8 @@ def check(ranks: Sequence[Facts]) -> Iterator[Finding]:
     left = allocation.seconds_left
     values = allocation.model_dump()
     if left is None:
-        yield Finding(
-            "time_left",
-            "note",
-            f"{title}: the time left is unknown ({allocation.source})",
-            "give the run its limit: --walltime 4h",
-            values,
-        )
+        text = f"{title}: the time left is unknown ({allocation.source})"
+        yield Finding("time_left", "note", text, "give the run its limit: --walltime 4h", values)
     elif left < _SOON_S:
         text = f"{title} ends in {time_text(max(left, 0))} ({allocation.source})"
         yield Finding("time_left", "warning", text, "start a longer job", values)
@@ -53,11 +51,12 @@ def check(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def _told(end: str) -> tuple[float, str] | None:
+    """Return the seconds until SLURM_JOB_END_TIME and that source, or None if it is not set."""
     return (int(end) - time.time(), "SLURM_JOB_END_TIME") if end.isdigit() else None
 
 
 def _asked(scheduler: str, job: str) -> tuple[float | None, str]:
-    """Seconds that are left, None if they are unknown, and who says so."""
+    """Query the scheduler for a job's remaining seconds; return them (or None) and the source."""
     try:
         return SCHEDULERS[scheduler].left_s(job), f"as {scheduler.upper()} says"
     except BackendError as error:

@@ -1,7 +1,7 @@
-"""All-reduce bandwidth inside the nodes, between them and over all ranks, in about a second.
+"""Measure all-reduce bandwidth within nodes, between nodes and over all ranks in about a second.
 
-Bus bandwidth is 2(P-1)/P x bytes / seconds for P ranks: what each rank must send and receive in any
-all-reduce that wastes nothing, so figures of different P compare with one another and with a link.
+Bus bandwidth is 2(P-1)/P x bytes / seconds for P ranks. That is the rate at which each rank sends
+and receives in an optimal all-reduce, so it is comparable across P and with a link's bandwidth.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ _TITLES = {"node": "inside a node", "cross": "between nodes", "world": "over all
 
 @dataclass(frozen=True)
 class Measured:
-    """One all-reduce size over one group of ranks."""
+    """The measured time of an all-reduce of one message size over one group of ranks."""
 
     scope: str
-    """Who took part: "node", "cross" (one rank per node) or "world"."""
+    """The participating ranks: "node", "cross" (one rank per node) or "world"."""
     host: str
-    """Of the group's first rank."""
+    """Host name of the group's first rank."""
     size: int
     n_bytes: int
     seconds: float
-    """The median call."""
+    """Median time of one all-reduce."""
     algorithm: str
     carried: dict[str, float]
-    """Network interface -> its share of the bytes that this rank sent at least."""
+    """Bytes sent by each network interface, as a share of the minimum that this rank must send."""
 
     @property
     def mb_per_s(self) -> float:
@@ -50,47 +50,48 @@ class Measured:
 
 
 def measure(comm: Communicator) -> list[Measured]:
-    """Collective. What was measured in every group, equal on all ranks.
+    """Time all-reduces within nodes, between nodes and over all ranks. Collective.
 
-    Between nodes the first rank of each node takes part and the others wait.
+    All ranks get the samples of all groups. Between nodes, the first rank of each node takes part
+    while the others wait.
 
     Args:
         comm: All ranks.
     """
     node, cross = comm.node(), comm.cross()
-    mine: list[Measured] = []
+    local: list[Measured] = []
     if node.size > 1:
-        mine += _group("node", node)
+        local += _group("node", node)
     comm.barrier()
     if comm.topology.n_nodes > 1 and node.rank == 0:
-        mine += _group("cross", cross)
+        local += _group("cross", cross)
     comm.barrier()
     if comm.size > 1 and 1 < comm.topology.n_nodes < comm.size:
-        mine += _group("world", comm)
-    heard = [one for one in mine if one.scope == "node" and node.rank == 0]
-    heard += [one for one in mine if one.scope == "cross" and cross.rank == 0]
-    heard += [one for one in mine if one.scope == "world" and comm.rank == 0]
-    said = comm.allgather_json([vars(one) for one in heard])
-    return [Measured(**one) for of_rank in said for one in of_rank]
+        local += _group("world", comm)
+    reported = [sample for sample in local if sample.scope == "node" and node.rank == 0]
+    reported += [sample for sample in local if sample.scope == "cross" and cross.rank == 0]
+    reported += [sample for sample in local if sample.scope == "world" and comm.rank == 0]
+    gathered = comm.allgather_json([vars(sample) for sample in reported])
+    return [Measured(**fields) for of_rank in gathered for fields in of_rank]
 
 
-def check(measured: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """One line per scope, of its slowest group."""
+def check(samples: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Finding]:
+    """Report the all-reduce bandwidth and latency of the slowest group in each scope."""
     for scope, title in _TITLES.items():
-        here = [one for one in measured if one.scope == scope]
-        if not here:
+        in_scope = [sample for sample in samples if sample.scope == scope]
+        if not in_scope:
             continue
         slowest = {
-            n: max((m for m in here if m.n_bytes == n), key=lambda m: m.seconds)
+            n: max((m for m in in_scope if m.n_bytes == n), key=lambda m: m.seconds)
             for n in SIZES_BYTES
         }
-        call, big = slowest[SIZES_BYTES[0]], slowest[SIZES_BYTES[-1]]
-        groups = len({one.host for one in here})
+        small, big = slowest[SIZES_BYTES[0]], slowest[SIZES_BYTES[-1]]
+        groups = len({sample.host for sample in in_scope})
         where = f" (slowest of {groups}: {big.host})" if scope == "node" and groups > 1 else ""
         speeds = ", ".join(
-            f"{memory_text(n)} {_speed(one.mb_per_s)}" for n, one in slowest.items() if n > 8
+            f"{memory_text(n)} {_speed(sample.mb_per_s)}" for n, sample in slowest.items() if n > 8
         )
-        text = f"{big.size} ranks {title}{where}: {speeds}, 8 B in {time_text(call.seconds)}"
+        text = f"{big.size} ranks {title}{where}: {speeds}, 8 B in {time_text(small.seconds)}"
         values = {
             "scope": scope,
             "ranks": big.size,
@@ -100,35 +101,38 @@ def check(measured: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Find
             "seconds": {str(n): m.seconds for n, m in slowest.items()},
             "carried_by": big.carried,
         }
-        level, fix = _judge(scope, call, big, ranks)
+        level, fix = _judge(scope, small, big, ranks)
         yield Finding(f"allreduce_{scope}", level, text, fix, values)
 
 
-def transport(measured: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """What carries MPI's messages, as far as it can be seen from outside."""
+def transport(samples: Sequence[Measured], ranks: Sequence[Facts]) -> Iterator[Finding]:
+    """Report the transport and the all-reduce algorithm that MPI appears to use."""
     first = ranks[0]
     if first.mpi is None:
         return
-    big = [one for one in measured if one.n_bytes == SIZES_BYTES[-1]]
-    seen = []
+    big = [sample for sample in samples if sample.n_bytes == SIZES_BYTES[-1]]
+    paths = []
     for scope in ("node", "cross"):
-        here = [one for one in big if one.scope == scope]
-        if here:
-            seen.append(f"{_TITLES[scope]} {_carrier(scope, here[0])}")
-    asked = [f"{name}={value}" for name, value in first.settings.items()]
-    parts = [*seen, f"set: {some(asked, 6)}" if asked else "no transport set in the environment"]
+        in_scope = [sample for sample in big if sample.scope == scope]
+        if in_scope:
+            paths.append(f"{_TITLES[scope]} {_carrier(scope, in_scope[0])}")
+    settings = [f"{name}={value}" for name, value in first.settings.items()]
+    parts = [
+        *paths,
+        f"set: {some(settings, 6)}" if settings else "no transport set in the environment",
+    ]
     libraries = first.mpi.transports
     if libraries:
         parts.append(f"in memory: {', '.join(libraries)}")
     values = {"settings": first.settings, "libraries": libraries, "fabric": first.fabric}
     yield Finding("transport", "ok", "; ".join(parts), values=values)
-    if measured:
-        yield Finding("algorithm", "ok", f"all-reduce: {' '.join(measured[0].algorithm.split())}")
+    if samples:
+        yield Finding("algorithm", "ok", f"all-reduce: {' '.join(samples[0].algorithm.split())}")
 
 
 def _group(scope: str, comm: Communicator) -> list[Measured]:
-    """Collective over `comm`. All sizes."""
-    found = []
+    """Time all-reduces of every size in `SIZES_BYTES` on one communicator. Collective."""
+    samples = []
     for n_bytes in SIZES_BYTES:
         buffer = np.zeros(n_bytes // 4, np.float32)
         comm.allreduce(buffer)  # opens the connections
@@ -144,23 +148,23 @@ def _group(scope: str, comm: Communicator) -> list[Measured]:
             comm.allreduce(buffer)
             calls_s.append(time.perf_counter() - began_s)
         after = _sent_bytes()
-        middle = np.array([median(calls_s)])
-        comm.allreduce(middle, "max")
+        median_s = np.array([median(calls_s)])
+        comm.allreduce(median_s, "max")
         sent = repeats * 2 * (comm.size - 1) / comm.size * buffer.nbytes
-        carried = {
+        shares = {
             name: round((after[name] - before[name]) / sent, 3)
             for name in after
             if name in before and after[name] - before[name] > 0.05 * sent
         }
         host = comm.topology.hosts[0]
-        found.append(
-            Measured(scope, host, comm.size, n_bytes, float(middle[0]), comm.algorithm, carried)
+        samples.append(
+            Measured(scope, host, comm.size, n_bytes, float(median_s[0]), comm.algorithm, shares)
         )
-    return found
+    return samples
 
 
-def _judge(scope: str, call: Measured, big: Measured, ranks: Sequence[Facts]) -> tuple[Level, str]:
-    """(level, fix) of one scope."""
+def _judge(scope: str, small: Measured, big: Measured, ranks: Sequence[Facts]) -> tuple[Level, str]:
+    """Return the severity and suggested fix for the latency and bandwidth of one scope."""
     fabric = next((rank.fabric[0] for rank in ranks if rank.fabric), None)
     if scope == "cross" and fabric and big.mb_per_s < _TCP_MB_S:
         return "warning", (
@@ -168,7 +172,7 @@ def _judge(scope: str, call: Measured, big: Measured, ranks: Sequence[Facts]) ->
             "container the bind model, docs/containers.md), or name its transport (UCX_TLS, "
             "FI_PROVIDER)"
         )
-    if scope == "node" and call.seconds > _SLOW_CALL_S:
+    if scope == "node" and small.seconds > _SLOW_CALL_S:
         return "warning", (
             "small messages wait for a core: fewer ranks per node, or with Open MPI "
             "OMPI_MCA_mpi_yield_when_idle=1"
@@ -176,9 +180,9 @@ def _judge(scope: str, call: Measured, big: Measured, ranks: Sequence[Facts]) ->
     return "ok", ""
 
 
-def _carrier(scope: str, one: Measured) -> str:
-    if one.carried:
-        return f"over {'+'.join(sorted(one.carried))} (kernel TCP)"
+def _carrier(scope: str, sample: Measured) -> str:
+    if sample.carried:
+        return f"over {'+'.join(sorted(sample.carried))} (kernel TCP)"
     return "through shared memory" if scope == "node" else "past the kernel's network (RDMA)"
 
 
@@ -187,7 +191,7 @@ def _speed(mb_per_s: float) -> str:
 
 
 def _sent_bytes() -> dict[str, int]:
-    """Bytes that every network interface of this node has sent. Local; empty if not told."""
+    """Return the bytes sent so far by each network interface, or {} if unavailable. Local."""
     try:
         lines = Path("/proc/self/net/dev").read_text().splitlines()[2:]
     except OSError:

@@ -1,4 +1,4 @@
-"""Checks of the nodes: which ranks live where, cores, GPUs, limits and local folders."""
+"""Doctor checks of the nodes: rank placement, CPU cores, GPUs, resource limits and local disks."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from hpctrain.doctor.facts import Facts, Space
 from hpctrain.doctor.filesystem_type import IN_MEMORY, SHARED
-from hpctrain.doctor.finding import Finding, fold, name_ranks, some
+from hpctrain.doctor.finding import Finding, some
 from hpctrain.transport.gpu_assignment import INTEL, ON_PROCESSORS, are_intel, share_out
-from hpctrain.transport.topology import Topology
+from hpctrain.transport.topology import Topology, fold, name_ranks
 from hpctrain.transport.worker_sockets import MOST_LETTERS
 from hpctrain.units import memory_text
 
@@ -23,13 +23,15 @@ _UNBIND = "let each rank have its own cores: mpirun --bind-to none, srun --cpus-
 
 
 def node_map(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
-    """Ranks per node, and whether host names tell the nodes apart."""
+    """Check that ranks are spread evenly over all allocated nodes, with distinct host names."""
     if ranks[0].mpi is None:
         return
-    on = [topology.ranks_on(node) for node in range(topology.n_nodes)]
-    hosts = [topology.hosts[members[0]] for members in on]
-    sizes = [len(members) for members in on]
-    shown = some([f"{host} ({len(members)})" for host, members in zip(hosts, on, strict=True)], 6)
+    by_node = topology.ranks_by_node
+    hosts = [topology.hosts[members[0]] for members in by_node]
+    sizes = [len(members) for members in by_node]
+    shown = some(
+        [f"{host} ({len(members)})" for host, members in zip(hosts, by_node, strict=True)], 6
+    )
     values = {"hosts": hosts, "ranks_per_node": sizes}
     yield Finding("nodes", "ok", f"{topology.describe()}: {shown}", values=values)
     if len(set(sizes)) > 1:
@@ -42,18 +44,18 @@ def node_map(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
             values,
         )
     for host in sorted({host for host in hosts if hosts.count(host) > 1}):
-        heads = [members[0] for members in on if topology.hosts[members[0]] == host]
-        kernels = {ranks[head].boot_id for head in heads}
+        leaders = [members[0] for members in by_node if topology.hosts[members[0]] == host]
+        kernels = {ranks[leader].boot_id for leader in leaders}
         if len(kernels) == 1 and None not in kernels:
             text = (
-                f"{name_ranks(heads)} run on one machine ({host}), but MPI sees {len(heads)} "
+                f"{name_ranks(leaders)} run on one machine ({host}), but MPI sees {len(leaders)} "
                 "nodes: their containers do not share memory"
             )
             fix = "start the containers of a node with one namespace: apptainer exec --sharens"
         else:
-            text = f"{len(heads)} nodes call themselves {host}"
-            fix = "give every node its own host name; launchers, logs and NCCL tell nodes by it"
-        yield Finding("nodes", "warning", text, fix, {"host": host, "ranks": heads})
+            text = f"{len(leaders)} nodes have the host name {host}"
+            fix = "give every node its own host name; launchers, logs and NCCL rely on it"
+        yield Finding("nodes", "warning", text, fix, {"host": host, "ranks": leaders})
     allocation = ranks[0].allocation
     if allocation and allocation.nodes and allocation.nodes > topology.n_nodes:
         yield Finding(
@@ -65,70 +67,69 @@ def node_map(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
 
 
 def cores(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
-    """Whether the threads of a node's ranks fit into the cores they may use."""
+    """Check that the threads of each node's ranks do not oversubscribe the cores they may use."""
     crowded = []
-    for node in range(topology.n_nodes):
-        members = [ranks[rank] for rank in topology.ranks_on(node) if ranks[rank].cores]
-        if found := _crowded(members):
-            crowded.append(found)
+    for members in topology.ranks_by_node:
+        if finding := _crowded([ranks[rank] for rank in members if ranks[rank].cores]):
+            crowded.append(finding)
     yield from crowded[:4]
     if len(crowded) > 4:
         yield Finding("cores", "warning", f"the same on {len(crowded) - 4} more nodes")
     known = [rank for rank in ranks if rank.cores]
     if known and not crowded:
-        each = _range([len(rank.cores or ()) for rank in known])
+        counts = _range([len(rank.cores or ()) for rank in known])
         threads = sorted({rank.omp_threads or 0 for rank in known})
-        asked = ", ".join(str(number or "not set") for number in threads)
-        alike = len({(topology.node_of[r.rank], *(r.cores or ())) for r in known})
-        whose = "each rank" if alike == len(known) else "each node, shared by its ranks"
-        text = f"{each} for {whose} (logical processors), OMP_NUM_THREADS {asked}"
+        setting = ", ".join(str(number or "not set") for number in threads)
+        n_masks = len({(topology.node_of[r.rank], *(r.cores or ())) for r in known})
+        whose = "each rank" if n_masks == len(known) else "each node, shared by its ranks"
+        text = f"{counts} for {whose} (logical processors), OMP_NUM_THREADS {setting}"
         yield Finding("cores", "ok", text, values={"omp_num_threads": threads})
 
 
 def _crowded(members: Sequence[Facts]) -> Finding | None:
-    """The gravest way in which one node's ranks fight for cores."""
+    """Return a warning if one node's ranks run more threads than they have cores, else None."""
     if not members:
         return None
     host = members[0].host
-    sets: dict[tuple[int, ...], list[Facts]] = {}
+    by_mask: dict[tuple[int, ...], list[Facts]] = {}
     for member in members:
-        sets.setdefault(tuple(member.cores or ()), []).append(member)
-    every = {core for own in sets for core in own}
-    for own, holders in sets.items():
-        threads = sum(member.omp_threads or 1 for member in holders)
-        if len(own) < len(every) or len(own) < (members[0].cores_of_node or 0):
-            names = name_ranks([member.rank for member in holders])
-            if threads > len(own):
-                both = f"all {len(holders)} " if len(holders) > 1 else ""
+        by_mask.setdefault(tuple(member.cores or ()), []).append(member)
+    cpus = {core for mask in by_mask for core in mask}
+    for mask, sharing in by_mask.items():
+        threads = sum(member.omp_threads or 1 for member in sharing)
+        if len(mask) < len(cpus) or len(mask) < (members[0].cores_of_node or 0):
+            names = name_ranks([member.rank for member in sharing])
+            if threads > len(mask):
+                prefix = f"all {len(sharing)} " if len(sharing) > 1 else ""
                 text = (
-                    f"{names} on {host}: {both}bound to core{'s' * (len(own) > 1)} {fold(own)} "
+                    f"{names} on {host}: {prefix}bound to core{'s' * (len(mask) > 1)} {fold(mask)} "
                     f"with {threads} threads in all"
                 )
-                values = {"host": host, "cores": list(own), "threads": threads}
+                values = {"host": host, "cores": list(mask), "threads": threads}
                 return Finding("cores", "warning", text, _UNBIND, values)
     threads = sum(member.omp_threads or 1 for member in members)
-    if threads <= len(every):
+    if threads <= len(cpus):
         return None
-    each = _range([member.omp_threads or 1 for member in members])
+    counts = _range([member.omp_threads or 1 for member in members])
     text = (
-        f"{len(members)} rank{'s' * (len(members) > 1)} x {each} thread(s) on the {len(every)} "
-        f"core{'s' * (len(every) > 1)} of {host}: they slow each other down"
+        f"{len(members)} rank{'s' * (len(members) > 1)} x {counts} thread(s) on the {len(cpus)} "
+        f"core{'s' * (len(cpus) > 1)} of {host}: they slow each other down"
     )
-    values = {"host": host, "cores": sorted(every), "threads": threads}
+    values = {"host": host, "cores": sorted(cpus), "threads": threads}
     return Finding("cores", "warning", text, _FREE_CORES, values)
 
 
 def _of_intel(rank: Facts) -> bool:
-    """Whether its GPUs are Intel's: by their files, or without any by its torch."""
+    """Return whether a rank's GPUs are Intel's, by its device files or else by its torch."""
     if rank.gpus and rank.gpus.devices:
         return are_intel(rank.gpus.devices)
     return bool(rank.probe and rank.probe.torch and rank.probe.torch.get("xpu"))
 
 
 def gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
-    """Whether every rank has a GPU of its own."""
-    having = [rank for rank in ranks if rank.gpus and rank.gpus.devices and not _of_intel(rank)]
-    if not having:
+    """Check that every rank can use a GPU of its own, attached near its CPU cores."""
+    with_gpus = [rank for rank in ranks if rank.gpus and rank.gpus.devices and not _of_intel(rank)]
+    if not with_gpus:
         if intel := list(dict.fromkeys(rank.host for rank in ranks if _of_intel(rank))):
             text = f"{', '.join(intel)}: {INTEL}"
             yield Finding("gpus", "warning", text, ON_PROCESSORS, {"hosts": intel})
@@ -138,60 +139,58 @@ def gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         text = "none: no device file of NVIDIA or AMD on any node"
         yield Finding("gpus", "note", text, values={"devices": 0})
         return
-    blind = [r for r in having if r.gpus and not r.gpus.torch_count]
-    if blind:
-        boxed = any(rank.container and rank.container.kind == "apptainer" for rank in blind)
-        text = f"{name_ranks([r.rank for r in blind])}: device files are there, torch sees no GPU"
-        fix = (
-            "use apptainer exec --nv (or --rocm)"
-            if boxed
-            else ("install a torch built for these GPUs, and look at CUDA_VISIBLE_DEVICES")
+    unusable = [r for r in with_gpus if r.gpus and not r.gpus.torch_count]
+    if unusable:
+        in_apptainer = any(
+            rank.container and rank.container.kind == "apptainer" for rank in unusable
         )
+        text = (
+            f"{name_ranks([r.rank for r in unusable])}: device files are there, torch sees no GPU"
+        )
+        fix = "install a torch built for these GPUs, and check CUDA_VISIBLE_DEVICES"
+        if in_apptainer:
+            fix = "use apptainer exec --nv (or --rocm)"
         yield Finding("gpus", "warning", text, fix)
         return
-    lacking = [rank.rank for rank in ranks if rank not in having]
+    lacking = [rank.rank for rank in ranks if rank not in with_gpus]
     if lacking:
-        yield Finding(
-            "gpus",
-            "fault",
-            f"{name_ranks(lacking)} see no GPU, the others do",
-            'ask for GPUs on every node, or set train.device = "cpu"',
-        )
-    seen = {rank.rank: rank.gpus.seen if rank.gpus else [] for rank in ranks}
-    without = [
+        fix = 'request GPUs on every node, or set train.device = "cpu"'
+        yield Finding("gpus", "fault", f"{name_ranks(lacking)} see no GPU, the others do", fix)
+    visible = {rank.rank: rank.gpus.seen if rank.gpus else [] for rank in ranks}
+    unassigned = [
         member
-        for members in map(topology.ranks_on, range(topology.n_nodes))
-        for member, own in zip(members, share_out([seen[m] for m in members]), strict=True)
-        if own is None and member not in lacking
+        for members in topology.ranks_by_node
+        for member, index in zip(members, share_out([visible[m] for m in members]), strict=True)
+        if index is None and member not in lacking
     ]
-    if without:
-        first = ranks[without[0]]
+    if unassigned:
+        first = ranks[unassigned[0]]
         members = topology.ranks_on(topology.node_of[first.rank])
-        there = {gpu for member in members for gpu in seen[member]}
+        shown = {gpu for member in members for gpu in visible[member]}
         yield Finding(
             "gpus",
             "fault",
-            f"{name_ranks(without)} would have no GPU of their own ({first.host}: {len(members)} "
-            f'ranks, {len(there)} GPU(s) shown to them): train.device = "auto" refuses this',
+            f"{name_ranks(unassigned)} would have no GPU of their own ({first.host}: {len(members)} "
+            f'ranks, {len(shown)} GPU(s) shown to them): train.device = "auto" refuses this',
             "start one rank per GPU; give each rank its own (unset CUDA_VISIBLE_DEVICES, or srun "
             '--gpus-per-task=1); or set train.device = "cpu"',
-            {"ranks": without, "host": first.host, "gpus": sorted(there)},
+            {"ranks": unassigned, "host": first.host, "gpus": sorted(shown)},
         )
-    yield from _far(ranks, topology, seen)
-    if not (lacking or without):
-        sight = sorted({r.gpus.visible or "no restriction" for r in having if r.gpus})
-        text = f"one for each rank ({some(sight, 3)})"
+    yield from _far(ranks, topology, visible)
+    if not (lacking or unassigned):
+        settings = sorted({r.gpus.visible or "no restriction" for r in with_gpus if r.gpus})
+        text = f"one for each rank ({some(settings, 3)})"
         yield Finding("gpus", "ok", text, values={"devices": len(ranks)})
 
 
 def _far(
-    ranks: Sequence[Facts], topology: Topology, seen: Mapping[int, Sequence[str]]
+    ranks: Sequence[Facts], topology: Topology, visible: Mapping[int, Sequence[str]]
 ) -> Iterator[Finding]:
-    """Ranks whose GPU is plugged in at other cores than theirs."""
+    """Warn about ranks whose GPU is attached to CPU cores that the rank may not use."""
     far = []
-    for members in map(topology.ranks_on, range(topology.n_nodes)):
-        own = share_out([seen[member] for member in members])
-        for member, index in zip(members, own, strict=True):
+    for members in topology.ranks_by_node:
+        assigned = share_out([visible[member] for member in members])
+        for member, index in zip(members, assigned, strict=True):
             rank = ranks[member]
             if index is None or rank.gpus is None or len(rank.gpus.near) <= index:
                 continue
@@ -203,8 +202,8 @@ def _far(
         yield Finding(
             "gpus",
             "warning",
-            f"{name_ranks([member for member, _ in far])}: the GPU hangs on other cores than the "
-            f"rank may use (rank {first} on {ranks[first].host}: cores "
+            f"{name_ranks([member for member, _ in far])}: the GPU is attached to other cores than "
+            f"the rank may use (rank {first} on {ranks[first].host}: cores "
             f"{fold(ranks[first].cores or [])}, GPU at {fold(near)})",
             "bind ranks and GPUs together: srun --gpu-bind=closest, or mpirun --bind-to none",
             {"ranks": [member for member, _ in far]},
@@ -212,7 +211,7 @@ def _far(
 
 
 def limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Locked memory, which RDMA needs, and open files."""
+    """Check the limits on locked memory, which RDMA needs, and on open files."""
     tight = [r for r in ranks if r.fabric and r.memlock_bytes not in (None, -1)]
     if tight:
         least = min(rank.memlock_bytes or 0 for rank in tight)
@@ -239,52 +238,52 @@ def limits(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def temporary(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """TMPDIR: MPI keeps its sockets and files there."""
-    seen = {r.host: r.temporary for r in ranks if r.temporary}
-    for host, found in list(seen.items()):
-        if not found.writable:
+    """Check that TMPDIR is writable, node-local, large and short enough for MPI and workers."""
+    by_host = {r.host: r.temporary for r in ranks if r.temporary}
+    for host, info in by_host.items():
+        if not info.writable:
             text, fix = "cannot be written", "set TMPDIR to a folder on the node's own disk"
-        elif found.free_bytes < _MIN_TMP_BYTES:
-            text = f"{memory_text(found.free_bytes)} free"
-            fix = "clean it up, or set TMPDIR to a folder with room"
-        elif found.type in SHARED:
-            text = f"on {found.type}, which is slow for MPI's files and refuses its sockets"
+        elif info.free_bytes < _MIN_TMP_BYTES:
+            text = f"{memory_text(info.free_bytes)} free"
+            fix = "clean it up, or set TMPDIR to a folder with more free space"
+        elif info.type in SHARED:
+            text = f"on {info.type}, which is slow for MPI's files and refuses its sockets"
             fix = "set TMPDIR to a folder on the node's own disk, e.g. /tmp"
         else:
             continue
-        yield Finding("temporary", "warning", f"{found.folder} on {host}: {text}", fix)
+        yield Finding("temporary", "warning", f"{info.folder} on {host}: {text}", fix)
         return
-    letters = max(r.tmpdir_letters or 0 for r in ranks)
-    if letters > MOST_LETTERS:
+    length = max(r.tmpdir_letters or 0 for r in ranks)
+    if length > MOST_LETTERS:
         yield Finding(
             "temporary",
             "warning",
-            f"TMPDIR has {letters} letters, and worker processes that read data take at most "
-            f"{MOST_LETTERS}: PyTorch's loader would stand still",
+            f"TMPDIR has {length} characters, but DataLoader workers allow at most "
+            f"{MOST_LETTERS}: the DataLoader would hang",
             "export TMPDIR=$(mktemp -d /tmp/XXXXXX)",
-            {"letters": letters},
+            {"letters": length},
         )
         return
-    if seen:
-        yield Finding("temporary", "ok", _space_text(list(seen.values())))
+    if by_host:
+        yield Finding("temporary", "ok", _space_text(list(by_host.values())))
 
 
 def shared_memory(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """/dev/shm: the ranks of a node exchange there."""
-    seen = {r.host: r.shared_memory for r in ranks if r.shared_memory}
-    for host, found in seen.items():
-        if found.free_bytes < _MIN_SHM_BYTES:
+    """Check that /dev/shm, through which a node's ranks communicate, has enough free space."""
+    by_host = {r.host: r.shared_memory for r in ranks if r.shared_memory}
+    for host, info in by_host.items():
+        if info.free_bytes < _MIN_SHM_BYTES:
             yield Finding(
                 "shared_memory",
                 "warning",
-                f"/dev/shm on {host}: {memory_text(found.free_bytes)} of "
-                f"{memory_text(found.total_bytes)} free",
+                f"/dev/shm on {host}: {memory_text(info.free_bytes)} of "
+                f"{memory_text(info.total_bytes)} free",
                 "docker run --shm-size=4g; or remove what dead jobs left there",
-                {"host": host, "free_bytes": found.free_bytes},
+                {"host": host, "free_bytes": info.free_bytes},
             )
             return
-    if seen:
-        yield Finding("shared_memory", "ok", _space_text(list(seen.values())))
+    if by_host:
+        yield Finding("shared_memory", "ok", _space_text(list(by_host.values())))
 
 
 def _space_text(spaces: Sequence[Space]) -> str:

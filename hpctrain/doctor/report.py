@@ -1,4 +1,4 @@
-"""The report: one line per finding for people, or JSON with stable keys for programs."""
+"""Print the report of `hpctrain doctor` as a table of findings, or as JSON with stable keys."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hpctrain.doctor import tested_platforms
 from hpctrain.doctor.facts import Facts
 from hpctrain.doctor.finding import LEVELS, Finding, worst
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE
-from hpctrain.transport.topology import Topology
+from hpctrain.transport.topology import Topology, format_count
 
 _STYLES = {"ok": "green", "note": "cyan", "warning": "yellow", "fault": "bold red"}
 _FORMAT = 1
@@ -23,7 +23,7 @@ _FORMAT = 1
 
 @dataclass(frozen=True)
 class Report:
-    """What was found, on rank 0."""
+    """The findings of `hpctrain doctor` and the facts of all ranks, assembled on rank 0."""
 
     topology: Topology
     facts: tuple[Facts, ...]
@@ -31,11 +31,11 @@ class Report:
 
     @property
     def exit_code(self) -> int:
-        """69 with a fault, else 0."""
+        """The command's exit code: 69 if any finding is a fault, else 0."""
         return EXIT_BACKEND if worst(self.findings) == "fault" else EXIT_COMPLETE
 
     def to_json(self) -> str:
-        """Local. Findings, then every rank's facts."""
+        """Serialize the findings and every rank's facts as JSON. Local."""
         content = {
             "format": _FORMAT,
             "hpctrain": hpctrain.__version__,
@@ -49,7 +49,7 @@ class Report:
         return json.dumps(content, indent=1)
 
     def show(self, console: Console) -> None:
-        """Local. A table of levels, checks and texts, wrapped to the console's width."""
+        """Print the findings and a summary line, wrapped to the console's width. Local."""
         started = self.facts[0].mpi is not None
         where = self.topology.describe() if started else f"{self.facts[0].host}, MPI not started"
         console.print(Text(f"hpctrain {hpctrain.__version__}: {where}"))
@@ -61,24 +61,21 @@ class Report:
             console.print(Text(f"\n{tested_platforms.INVITATION}\n{self._row()}"), soft_wrap=True)
 
     def _row(self) -> str:
+        """Describe this machine as a row for the table of tested platforms."""
         first = self.facts[0]
-        count = sum(len(facts.gpus.devices) for facts in self._of_nodes() if facts.gpus)
+        leaders = [self.facts[ranks[0]] for ranks in self.topology.ranks_by_node]
+        count = sum(len(facts.gpus.devices) for facts in leaders if facts.gpus)
         library = first.mpi.library.partition(",")[0] if first.mpi else ""
-        nodes = self.topology.n_nodes
         return tested_platforms.row(
             first.processor or "unknown processor",
             f"{count}" if count else "",
             f"{first.launcher}, {library}",
-            f"{self.topology.size} on {nodes} {'node' if nodes == 1 else 'nodes'}",
+            f"{self.topology.size} on {format_count(len(leaders), 'node')}",
         )
-
-    def _of_nodes(self) -> list[Facts]:
-        """Of one rank on each node."""
-        return [self.facts[self.topology.ranks_on(n)[0]] for n in range(self.topology.n_nodes)]
 
 
 def show_findings(findings: Sequence[Finding], console: Console) -> None:
-    """Local. A line for each, wrapped to the console's width, and below it what to do."""
+    """Print each finding with its suggested fix below, wrapped to the console's width. Local."""
     width = max((len(finding.check) for finding in findings), default=0)
     level_width = max(len(level) for level in LEVELS)
     indent = " " * (level_width + width + 4)
@@ -93,10 +90,9 @@ def show_findings(findings: Sequence[Finding], console: Console) -> None:
 
 
 def _wrapped(text: str, head: str, indent: str, width: int) -> list[str]:
-    room = max(width, len(indent) + 30)
     return textwrap.wrap(
         text,
-        room,
+        max(width, len(indent) + 30),
         initial_indent=head,
         subsequent_indent=indent,
         break_long_words=False,
@@ -105,10 +101,10 @@ def _wrapped(text: str, head: str, indent: str, width: int) -> list[str]:
 
 
 def _summary(findings: Sequence[Finding]) -> str:
-    counts = {level: sum(one.level == level for one in findings) for level in LEVELS}
-    graver = [
+    counts = {level: sum(finding.level == level for finding in findings) for level in LEVELS}
+    parts = [
         f"{counts[level]} {level}{'s' * (counts[level] > 1)}"
         for level in reversed(LEVELS[1:])
         if counts[level]
     ]
-    return ", ".join(graver) if graver else "nothing to remark"
+    return ", ".join(parts) if parts else "no problems found"

@@ -1,8 +1,8 @@
-"""The list of checks over the facts of all ranks. Local; rank 0 runs it."""
+"""Run every doctor check that needs only the collected facts of all ranks. Runs on rank 0."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from hpctrain.doctor import (
     container_checks,
@@ -12,48 +12,46 @@ from hpctrain.doctor import (
     topology_checks,
 )
 from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, name_ranks
-from hpctrain.transport.topology import Topology
-
-CHECKS: tuple[Callable[[Sequence[Facts], Topology], Iterable[Finding]], ...] = (
-    lambda ranks, topology: software_checks.launcher(ranks),
-    lambda ranks, topology: software_checks.mpi(ranks),
-    lambda ranks, topology: software_checks.thread_level(ranks),
-    lambda ranks, topology: software_checks.torch(ranks),
-    lambda ranks, topology: software_checks.horovod(ranks),
-    lambda ranks, topology: software_checks.numba(ranks),
-    lambda ranks, topology: software_checks.versions(ranks),
-    node_checks.node_map,
-    topology_checks.check,
-    node_checks.cores,
-    node_checks.gpus,
-    lambda ranks, topology: node_checks.limits(ranks),
-    lambda ranks, topology: node_checks.temporary(ranks),
-    lambda ranks, topology: node_checks.shared_memory(ranks),
-    lambda ranks, topology: container_checks.container(ranks),
-    container_checks.namespaces,
-    lambda ranks, topology: container_checks.user_packages(ranks),
-    lambda ranks, topology: job_allocation.check(ranks),
-    lambda ranks, topology: unknown(ranks),
-)
+from hpctrain.doctor.finding import Finding
+from hpctrain.transport.topology import Topology, name_ranks
 
 
 def judge(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
-    """Every check's findings, in the order of the report. Local.
+    """Run all checks on the collected facts, and return the findings in report order. Local.
 
     Args:
         ranks: The facts of all ranks, in rank order.
-        topology: Of the same ranks.
+        topology: The node placement of the same ranks.
     """
-    return [finding for check in CHECKS for finding in check(ranks, topology)]
+    return [
+        *software_checks.launcher(ranks),
+        *software_checks.mpi(ranks),
+        *software_checks.thread_level(ranks),
+        *software_checks.torch(ranks),
+        *software_checks.horovod(ranks),
+        *software_checks.numba(ranks),
+        *software_checks.versions(ranks),
+        *node_checks.node_map(ranks, topology),
+        *topology_checks.check(ranks, topology),
+        *node_checks.cores(ranks, topology),
+        *node_checks.gpus(ranks, topology),
+        *node_checks.limits(ranks),
+        *node_checks.temporary(ranks),
+        *node_checks.shared_memory(ranks),
+        *container_checks.container(ranks),
+        *container_checks.namespaces(ranks, topology),
+        *container_checks.user_packages(ranks),
+        *job_allocation.check(ranks),
+        *unknown(ranks),
+    ]
 
 
 def unknown(ranks: Sequence[Facts]) -> Iterable[Finding]:
-    """Facts that could not be found out."""
-    seen: dict[tuple[str, str], list[int]] = {}
+    """Yield a note for each fact that could not be determined, with the affected ranks."""
+    failures: dict[tuple[str, str], list[int]] = {}
     for rank in ranks:
-        for fact, why in rank.unknown.items():
-            seen.setdefault((fact, why), []).append(rank.rank)
-    for (fact, why), holders in seen.items():
-        text = f"{fact} is unknown ({name_ranks(holders)}): {why}"
-        yield Finding("unknown", "note", text, values={"fact": fact, "ranks": holders})
+        for fact, error in rank.unknown.items():
+            failures.setdefault((fact, error), []).append(rank.rank)
+    for (fact, error), affected in failures.items():
+        text = f"{fact} is unknown ({name_ranks(affected)}): {error}"
+        yield Finding("unknown", "note", text, values={"fact": fact, "ranks": affected})

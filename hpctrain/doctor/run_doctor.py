@@ -1,6 +1,6 @@
-"""The examination itself: local facts, MPI where there is a launcher, then what ranks do together.
+"""Run `hpctrain doctor`: collect local facts, initialize MPI, then run the collective tests.
 
-What may fail happens before the collectives, which all ranks enter or none.
+Whatever may fail happens before the collectives, so that either all ranks enter them or none.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Made = TypeVar("Made")
 
 @dataclass(frozen=True)
 class Started:
-    """MPI as `start` found it."""
+    """The world communicator, library details and abort guard of an initialized MPI."""
 
     comm: Communicator
     facts: Mapping[str, str]
@@ -39,86 +39,89 @@ class Started:
 
 
 def start(launch: Launch) -> Started:
-    """Collective. Load and start MPI; the message is a finding of its own if it does not fit.
+    """Load and initialize MPI, after checking that the library matches the launcher. Collective.
 
     Raises:
-        BackendError: the library cannot be loaded, or is of another family than the launcher.
+        BackendError: The library cannot be loaded, or is of another family than the launcher. The
+            message is suitable as a finding.
     """
     from hpctrain.transport import mpi
 
     library = mpi.MPI.Get_library_version()
     pmix = "pmix" in library.lower()
     if launch.family == "openmpi" and mpi_family(library) == "mpich" and not pmix:
-        # MPI_Init would end the process before it could say anything.
+        # MPI_Init would kill the process before it could print anything.
         raise BackendError(
             f"{launch.title} started this process, and its MPI library is {library.split()[0]}, of "
             "the other family: MPI would not start. What to do: use an mpi4py that loads Open MPI "
             "(libmpi.so.40), or start with that library's mpiexec"
         )
     with warnings.catch_warnings():
-        # mpi4py's own remark on a foreign launcher; the finding says more.
+        # Hide mpi4py's warning about a mismatched launcher; the finding is more informative.
         warnings.simplefilter("ignore", RuntimeWarning)
         comm = mpi.start()
     return Started(comm, mpi.facts(), mpi.guard())
 
 
 def examine_alone(facts: Facts, out: Path, problem: BackendError | None = None) -> Report:
-    """One process's report. Local.
+    """Run the checks that need no MPI, and return the report of this one process. Local.
 
     Args:
-        facts: Its facts.
-        out: Where run folders go.
-        problem: Why MPI could not be started under a launcher.
+        facts: This process's facts.
+        out: The parent directory of run directories.
+        problem: The error that kept MPI from starting under a launcher, if any.
     """
     topology = Topology.from_labels([0], [facts.host])
     findings = judge([facts], topology)
     if problem is not None:
         text, _, fix = str(problem).partition("What to do: ")
         findings.insert(0, Finding("launcher", "fault", text.strip(), fix))
-    stored = storage_checks.try_folder(out, None)
-    if stored:
-        findings += storage_checks.check(stored)
+    if storage := storage_checks.try_folder(out, None):
+        findings += storage_checks.check(storage)
     return Report(topology, (facts,), tuple(findings))
 
 
 def examine(
     facts: Facts,
     comm: Communicator,
-    said: Mapping[str, str],
+    mpi_info: Mapping[str, str],
     out: Path,
-    doing: Callable[[str], None] = lambda what: None,
+    on_stage: Callable[[str], None] = lambda stage: None,
 ) -> Report | None:
-    """Collective. The merged report on rank 0, None elsewhere.
+    """Gather all facts, test storage, clocks, network and GPUs, and build the report. Collective.
 
     Args:
-        facts: This rank's, from before MPI was started.
+        facts: This rank's facts, collected before MPI was initialized.
         comm: All ranks.
-        said: `mpi.facts()`.
-        out: Where run folders go.
-        doing: Told what begins.
+        mpi_info: The result of `mpi.get_mpi_info()`.
+        out: The parent directory of run directories.
+        on_stage: Called with the name of each stage as it begins.
+
+    Returns:
+        The report on rank 0, and None on the other ranks.
     """
-    doing("gathering every rank's facts")
-    mine = with_mpi(facts, comm.rank, comm.size, said)
-    ranks = [Facts.model_validate(said) for said in comm.allgather_json(mine.model_dump())]
-    doing("the run folder's file system")
-    stored = storage_checks.try_folder(out, comm)
-    doing("comparing clocks")
+    on_stage("gathering every rank's facts")
+    local = with_mpi(facts, comm.rank, comm.size, mpi_info)
+    ranks = [Facts.model_validate(fields) for fields in comm.allgather_json(local.model_dump())]
+    on_stage("the run folder's file system")
+    storage = storage_checks.try_folder(out, comm)
+    on_stage("comparing clocks")
     offsets = clock_skew.measure(comm)
-    doing("timing all-reduces")
-    measured = network_bandwidth.measure(comm)
+    on_stage("timing all-reduces")
+    samples = network_bandwidth.measure(comm)
     speeds = []
     if all(rank.gpus and rank.gpus.torch_count for rank in ranks):
-        doing("multiplying and summing on the GPUs")
+        on_stage("benchmarking the GPUs")
         speeds = gpu_speed.measure(comm)
-    if stored is None:
+    if storage is None:
         return None
-    doing("the report")
+    on_stage("the report")
     findings = [
         *judge(ranks, comm.topology),
         *clock_skew.check(offsets),
-        *storage_checks.check(stored),
-        *network_bandwidth.check(measured, ranks),
-        *network_bandwidth.transport(measured, ranks),
+        *storage_checks.check(storage),
+        *network_bandwidth.check(samples, ranks),
+        *network_bandwidth.transport(samples, ranks),
         *gpu_speed.check(speeds, ranks),
     ]
     return Report(comm.topology, tuple(ranks), tuple(findings))
@@ -127,16 +130,18 @@ def examine(
 def run(
     out: Path, show: Callable[[Report], int], *, with_launcher: bool | None, limit_s: float
 ) -> int:
-    """Collective. Examine, show the report on one rank, and return the same exit code everywhere.
+    """Run all diagnostics, print the report on one rank, and return the exit code. Collective.
+
+    All ranks return the same exit code.
 
     Args:
-        out: Where run folders go.
+        out: The parent directory of run directories.
         show: Prints the report and returns the exit code; called on one rank.
-        with_launcher: Start MPI? None: where a known launcher started this process.
-        limit_s: End all ranks with 69 after so long.
+        with_launcher: True to initialize MPI; None does so if a known launcher is detected.
+        limit_s: Timeout after which all ranks are aborted with exit code 69.
 
     Raises:
-        BackendError: MPI could not be started; rank 0 has shown its report instead of raising.
+        BackendError: MPI could not be initialized. Rank 0 prints its report instead of raising.
     """
     launch = launch_from_environment()
     launched = launch.family != "none" if with_launcher is None else with_launcher
@@ -150,32 +155,33 @@ def run(
         return code
     try:
         with deadline.starting_mpi():
-            started = start(launch)
+            context = start(launch)
     except BackendError as problem:
         deadline.cancel()
         if launch.rank > 0:
             raise
         return show(examine_alone(facts, out, problem))
-    deadline.abort = started.guard.abort
+    deadline.abort = context.guard.abort
 
-    def doing(what: str) -> None:
-        deadline.doing = what
+    def set_stage(stage: str) -> None:
+        deadline.doing = stage
 
-    with started.guard.guarded():
-        made = examine(facts, started.comm, started.facts, out, doing)
-        code = tell(started.comm, made, show)
+    with context.guard.guarded():
+        report = examine(facts, context.comm, context.facts, out, set_stage)
+        code = tell(context.comm, report, show)
     deadline.cancel()
     return code
 
 
-def tell(comm: Communicator, made: Made | None, show: Callable[[Made], int]) -> int:
-    """Collective. Rank 0 shows what it made; its exit code, on all ranks.
+def tell(comm: Communicator, result: Made | None, show: Callable[[Made], int]) -> int:
+    """Print a result on rank 0, and broadcast the resulting exit code to all ranks. Collective.
 
-    mpirun ends all ranks as soon as one leaves with an error, so the others learn the code last.
+    mpirun kills all ranks as soon as one exits with an error, so the others learn the code only
+    after the output is complete.
 
     Args:
         comm: All ranks.
-        made: The result on rank 0, None elsewhere.
+        result: The result on rank 0, and None elsewhere.
         show: Prints it and returns the exit code; called on rank 0.
     """
-    return int(comm.broadcast_json(show(made) if made is not None else None))
+    return int(comm.broadcast_json(show(result) if result is not None else None))

@@ -1,4 +1,4 @@
-"""Checks of the software: launcher and MPI library, thread level, torch, Horovod, versions."""
+"""Doctor checks of the software: launcher, MPI library, torch, Horovod, numba and versions."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from hpctrain.compress.numba_fallback import INT4, REMEDY
 from hpctrain.doctor.facts import Facts
-from hpctrain.doctor.finding import Finding, name_ranks, some
+from hpctrain.doctor.finding import Finding, some
+from hpctrain.transport.topology import name_ranks
 
 _MUST_AGREE = ("hpctrain", "git", "python", "torch", "numpy", "mpi4py", "horovod")
 _ALONE = "start it with the ranks that a run would have: mpirun -n 4 hpctrain doctor"
@@ -15,21 +16,21 @@ _BUILD_HOROVOD = "run `hpctrain horovod`; without it MPI or NCCL sums the gradie
 
 
 def mpi_family(library: str) -> str | None:
-    """Local. The family, by an MPI library's version text or file name; None: unknown."""
+    """Return "openmpi" or "mpich" for a library's version string or file name, else None. Local."""
     if "Open MPI" in library or "libmpi.so.40" in library:
         return "openmpi"
-    words = ("MPICH", "Intel(R) MPI", "CRAY", "MVAPICH", "ParaStation", "libmpi.so.12")
-    return "mpich" if any(word in library for word in words) else None
+    markers = ("MPICH", "Intel(R) MPI", "CRAY", "MVAPICH", "ParaStation", "libmpi.so.12")
+    return "mpich" if any(marker in library for marker in markers) else None
 
 
 def library_title(library: str) -> str:
-    """Local. Name and version, from the first line of an MPI library's version text."""
+    """Extract the name and version from an MPI library's version string. Local."""
     line = library.splitlines()[0] if library else "unknown MPI"
     return " ".join(line.partition(",")[0].replace("Version:", "").split())
 
 
 def launcher(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Whether launcher and MPI library agree on the number of ranks."""
+    """Check that the launcher and the MPI library agree on the world size."""
     first = ranks[0]
     values = {"family": first.launcher_family, "launcher_size": first.launcher_size}
     if first.mpi is None:
@@ -43,7 +44,7 @@ def launcher(ranks: Sequence[Facts]) -> Iterator[Finding]:
         yield Finding(
             "launcher",
             "warning",
-            f"{first.launcher} speaks of {first.launcher_size} processes, MPI of {size}",
+            f"{first.launcher} reports {first.launcher_size} processes, but MPI reports {size}",
             "start hpctrain directly under the launcher, not from inside another MPI program",
             values,
         )
@@ -53,7 +54,7 @@ def launcher(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def mpi(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """The MPI library that mpi4py loads."""
+    """Report the MPI library that mpi4py loads, or warn that none can be loaded."""
     first = ranks[0]
     if first.mpi is not None:
         title = f"{library_title(first.mpi.library)} (MPI {first.mpi.standard})"
@@ -75,7 +76,7 @@ def mpi(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """MPI_THREAD_MULTIPLE, which Horovod and overlapping sums need."""
+    """Check that MPI provides MPI_THREAD_MULTIPLE, which Horovod and overlap require."""
     lacking = [r.rank for r in ranks if r.mpi and r.mpi.thread_level != "multiple"]
     if lacking:
         levels = sorted({r.mpi.thread_level for r in ranks if r.mpi})
@@ -92,21 +93,21 @@ def thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 
 def torch(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Whether torch loads, on one rank of every node."""
+    """Check that torch imports on one rank of every node, and report its version and build."""
     broken = [r for r in ranks if r.probe and "torch" in r.probe.problems]
     for rank in broken[:3]:
         assert rank.probe is not None
         text = f"{name_ranks([rank.rank])} on {rank.host}: {rank.probe.problems['torch']}"
         yield Finding("torch", "fault", text, "repair the Python environment of that node")
-    found = ranks[0].probe.torch if ranks[0].probe else None
-    if found and not broken:
-        built = f"CUDA {found['cuda']}" if found["cuda"] else "ROCm" if found["hip"] else "CPU only"
-        nccl = ", with NCCL" if found["nccl"] else ""
-        yield Finding("torch", "ok", f"{found['version']}, {built}{nccl}", values=dict(found))
+    info = ranks[0].probe.torch if ranks[0].probe else None
+    if info and not broken:
+        built = f"CUDA {info['cuda']}" if info["cuda"] else "ROCm" if info["hip"] else "CPU only"
+        nccl = ", with NCCL" if info["nccl"] else ""
+        yield Finding("torch", "ok", f"{info['version']}, {built}{nccl}", values=dict(info))
 
 
 def horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Whether Horovod loads, what it was built with, and for which MPI family."""
+    """Check that Horovod imports and was built for the MPI family in use, and report its build."""
     if ranks[0].versions.get("horovod") is None:
         yield Finding("horovod", "note", "not installed", _BUILD_HOROVOD)
         return
@@ -116,26 +117,26 @@ def horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
         text = f"{name_ranks([rank.rank])} on {rank.host}: {rank.probe.problems['horovod']}"
         yield Finding("horovod", "warning", text, _BUILD_HOROVOD)
     probe = ranks[0].probe
-    found = probe.horovod if probe else None
-    if not probe or not found or broken:
+    info = probe.horovod if probe else None
+    if not probe or not info or broken:
         return
-    parts = [name for name in ("mpi", "nccl", "gloo") if found[name]]
-    dtypes = found["dtypes"] if isinstance(found["dtypes"], list) else []
+    parts = [name for name in ("mpi", "nccl", "gloo") if info[name]]
+    dtypes = info["dtypes"] if isinstance(info["dtypes"], list) else []
     bfloat = "" if any("bfloat" in name for name in dtypes) else ", no bfloat16"
     names = {"mpi": "MPI", "nccl": "NCCL", "gloo": "Gloo"}
-    text = f"{found['version']} with {' and '.join(names[part] for part in parts)}{bfloat}"
-    ours = ranks[0].mpi.library if ranks[0].mpi else (probe.mpi or {}).get("library")
-    its = mpi_family(str(found["mpi_library"]))
-    if its and mpi_family(ours or "") not in (its, None):
-        text = f"built for {found['mpi_library']}, but mpi4py loads {library_title(ours or '')}"
+    text = f"{info['version']} with {' and '.join(names[part] for part in parts)}{bfloat}"
+    library = ranks[0].mpi.library if ranks[0].mpi else (probe.mpi or {}).get("library")
+    family = mpi_family(str(info["mpi_library"]))
+    if family and mpi_family(library or "") not in (family, None):
+        text = f"built for {info['mpi_library']}, but mpi4py loads {library_title(library or '')}"
         fix = "build Horovod with the mpicxx of that MPI: hpctrain horovod"
-        yield Finding("horovod", "fault", text, fix, dict(found))
+        yield Finding("horovod", "fault", text, fix, dict(info))
     else:
-        yield Finding("horovod", "ok", text, values=dict(found))
+        yield Finding("horovod", "ok", text, values=dict(info))
 
 
 def numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Check that numba loads on one rank of every node. Local."""
+    """Check that numba imports on one rank of every node."""
     broken = [
         f"{name_ranks([rank.rank])} on {rank.host}: {problem}"
         for rank in ranks
@@ -144,13 +145,13 @@ def numba(ranks: Sequence[Facts]) -> Iterator[Finding]:
     ]
     for text in broken[:3]:
         yield Finding("numba", "warning", f"{text}; without it {INT4.name} {INT4.cost}", REMEDY)
-    found = ranks[0].probe.numba if ranks[0].probe else None
-    if found and not broken:
-        yield Finding("numba", "ok", found["version"], values=dict(found))
+    info = ranks[0].probe.numba if ranks[0].probe else None
+    if info and not broken:
+        yield Finding("numba", "ok", info["version"], values=dict(info))
 
 
 def versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
-    """Versions, the MPI library and the processor must be the same on all ranks."""
+    """Check that package versions, the MPI library and the CPU model match on all ranks."""
     differing = 0
     rows = [
         (name, {r.rank: r.versions[name] for r in ranks if name in r.versions})
@@ -177,23 +178,22 @@ def versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
             "scheduler for one kind of node if that matters",
             {"by_rank": processors},
         )
-    if not differing and len(ranks) > 1:
-        named = ", ".join(
-            f"{n} {v}" for n, by in rows if n in _MUST_AGREE if (v := next(iter(by.values()), None))
-        )
-        yield Finding("versions", "ok", f"the same on all ranks: {named}")
-    elif not differing:
-        named = ", ".join(f"{n} {v}" for n, by in rows if (v := next(iter(by.values()), None)))
-        yield Finding("versions", "ok", named)
+    if not differing:
+        shown = [row for row in rows if row[0] in _MUST_AGREE or len(ranks) == 1]
+        text = ", ".join(f"{n} {v}" for n, by in shown if (v := next(iter(by.values()), None)))
+        yield Finding("versions", "ok", f"the same on all ranks: {text}" if ranks[1:] else text)
 
 
 def _differences(name: str, by_rank: Mapping[int, str | None], ranks: Sequence[Facts]) -> str:
-    """Local. "torch: rank 3 on nodeX has 2.5; ranks 0-2 have 2.6", the rarest value first."""
+    """Describe which ranks have which value, the rarest first. Local.
+
+    Example: "torch: rank 3 on nodeX has 2.5; ranks 0-2 have 2.6".
+    """
     counts = Counter(by_rank.values())
     hosts = {r.rank: r.host for r in ranks}
     phrases = []
     for value, count in sorted(counts.items(), key=lambda item: item[1]):
-        holders = [rank for rank, own in by_rank.items() if own == value]
+        holders = [rank for rank, actual in by_rank.items() if actual == value]
         where = some(list(dict.fromkeys(hosts[rank] for rank in holders)), shown=2)
         on = f" on {where}" if count * 2 <= len(by_rank) or len(holders) == 1 else ""
         has = "has" if count == 1 else "have"

@@ -1,11 +1,11 @@
-"""The run folder's file system: type, room, time of a durable write, and who sees the file."""
+"""Doctor check of the run directory's file system: type, free space, write time and visibility."""
 
 from __future__ import annotations
 
 import os
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
 
@@ -26,97 +26,93 @@ _OTHER = "--out FOLDER names another place, e.g. on the scratch file system"
 
 @dataclass(frozen=True)
 class Stored:
-    """What rank 0 found where run folders go."""
+    """The results of test writes to the file system that holds the run directories."""
 
     folder: str
-    """The existing folder that was tried."""
+    """The existing directory that was tested."""
     problem: str
-    """Why nothing could be written, "" if it could."""
+    """The reason why writing failed, or "" if it succeeded."""
     type: str | None
     free_bytes: int
     small_s: float
     """Median time of writing 4 KiB, flushing it and renaming it."""
     big_s: float
-    """The same for 4 MiB."""
+    """Time of writing 4 MiB, flushing it and renaming it."""
     blind: tuple[str, ...]
     """Other nodes on which the file did not appear within 3 s."""
     n_nodes: int
 
 
-def try_folder(wanted: Path, comm: Communicator | None) -> Stored | None:
-    """Collective, local without a communicator. Write on rank 0, look for it on every node.
+def try_folder(out: Path, comm: Communicator | None) -> Stored | None:
+    """Time test writes on rank 0, and check that every node can see the file. Collective.
 
     Args:
-        wanted: Where run folders go; if it does not exist, the nearest folder above it is tried.
-        comm: All ranks.
+        out: The parent directory of run directories. If it does not exist, its nearest existing
+            ancestor is tested.
+        comm: All ranks, or None for a local test.
 
     Returns:
-        On rank 0 what was found; None elsewhere.
+        The results on rank 0, and None on the other ranks.
     """
-    stored, path = None, None
+    storage, path = None, None
     if comm is None or comm.rank == 0:
-        stored, path = _write(wanted)
+        storage, path = _write(out)
     if comm is None:
         _remove(path)
-        return stored
+        return storage
     name = comm.broadcast_json(str(path) if path else "")
-    seen = True
+    visible = True
     if name and comm.topology.local_rank(comm.rank) == 0:
-        seen = _appears(Path(name))
-    seen_by = comm.allgather_json(seen)
+        visible = _appears(Path(name))
+    by_rank = comm.allgather_json(visible)
     _remove(path)
-    if stored is None:
+    if storage is None:
         return None
-    blind = [comm.topology.hosts[rank] for rank, saw in enumerate(seen_by) if not saw]
-    changed = {**asdict(stored), "blind": tuple(blind), "n_nodes": comm.topology.n_nodes}
-    return Stored(**changed)
+    blind = [comm.topology.hosts[rank] for rank, saw in enumerate(by_rank) if not saw]
+    return replace(storage, blind=tuple(blind), n_nodes=comm.topology.n_nodes)
 
 
-def check(stored: Stored) -> Iterator[Finding]:
-    """Whether run folders can live there."""
-    values = asdict(stored)
-    if stored.problem:
-        yield Finding("run_folder", "fault", f"{stored.folder}: {stored.problem}", _OTHER, values)
+def check(storage: Stored) -> Iterator[Finding]:
+    """Check that the file system is writable, shared, persistent, large and fast enough."""
+    values = asdict(storage)
+    if storage.problem:
+        yield Finding("run_folder", "fault", f"{storage.folder}: {storage.problem}", _OTHER, values)
         return
     shared = ""
-    if stored.n_nodes > 1 and not stored.blind:
-        shared = f", seen by all {stored.n_nodes} nodes"
+    if storage.n_nodes > 1 and not storage.blind:
+        shared = f", seen by all {storage.n_nodes} nodes"
     text = (
-        f"{stored.folder}: {stored.type or 'unknown type'}, {memory_text(stored.free_bytes)} free"
-        f"{shared}; write + fsync + rename: 4 KiB {time_text(stored.small_s)}, 4 MiB "
-        f"{time_text(stored.big_s)}"
+        f"{storage.folder}: {storage.type or 'unknown type'}, {memory_text(storage.free_bytes)} "
+        f"free{shared}; write + fsync + rename: 4 KiB {time_text(storage.small_s)}, 4 MiB "
+        f"{time_text(storage.big_s)}"
     )
-    if stored.blind:
-        yield Finding(
-            "run_folder",
-            "fault",
-            f"{text}; not seen on {some(stored.blind)}",
-            "runs need a folder that all nodes share; " + _OTHER,
-            values,
-        )
-    elif stored.type in IN_MEMORY or stored.type == "overlay":
-        what = "in memory" if stored.type in IN_MEMORY else "the container's own layer"
-        fix = f"this is {what} and is lost with the node or container; " + _OTHER
+    if storage.blind:
+        text += f"; not seen on {some(storage.blind)}"
+        fix = "runs need a folder that all nodes share; " + _OTHER
+        yield Finding("run_folder", "fault", text, fix, values)
+    elif storage.type in IN_MEMORY or storage.type == "overlay":
+        medium = "in memory" if storage.type in IN_MEMORY else "the container's own layer"
+        fix = f"this is {medium} and is lost with the node or container; " + _OTHER
         yield Finding("run_folder", "warning", text, fix, values)
-    elif stored.free_bytes < _MIN_FREE_BYTES:
-        yield Finding("run_folder", "warning", text, "make room; " + _OTHER, values)
-    elif stored.big_s > _SLOW_WRITE_S:
-        fix = "checkpoints take this long for every few MB: save more rarely; " + _OTHER
+    elif storage.free_bytes < _MIN_FREE_BYTES:
+        yield Finding("run_folder", "warning", text, "free up space; " + _OTHER, values)
+    elif storage.big_s > _SLOW_WRITE_S:
+        fix = "checkpoints take this long for every few MB: write them less often;  " + _OTHER
         yield Finding("run_folder", "warning", text, fix, values)
     else:
         yield Finding("run_folder", "ok", text, values=values)
 
 
-def _write(wanted: Path) -> tuple[Stored, Path | None]:
-    """Local. What writing there takes, and the file that was left for the others to see."""
-    folder = wanted.absolute()
+def _write(out: Path) -> tuple[Stored, Path | None]:
+    """Time durable writes, and return the results and the file left for other nodes. Local."""
+    folder = out.absolute()
     while not folder.is_dir() and folder != folder.parent:
         folder = folder.parent
     try:
-        where: Space | None = space(folder)
+        info: Space | None = space(folder)
     except OSError:
-        where = None
-    type_, free = (where.type, where.free_bytes) if where else (None, 0)
+        info = None
+    type_, free = (info.type, info.free_bytes) if info else (None, 0)
     path = folder / f".hpctrain-doctor-{os.getpid()}"
     try:
         small_s = median(_timed_write(path, 4096) for _ in range(_SMALL_WRITES))
@@ -136,13 +132,13 @@ def _timed_write(path: Path, n_bytes: int) -> float:
 
 
 def _appears(path: Path) -> bool:
-    """Local. Whether the file is there in full; network file systems may show it late."""
+    """Return whether the complete test file appears in time; network file systems lag. Local."""
     deadline_s = time.monotonic() + _SEEN_WITHIN_S
     while True:
         try:
             if path.stat().st_size == _BIG_BYTES:
                 return True
-            os.listdir(path.parent)  # makes NFS ask its server
+            os.listdir(path.parent)  # makes NFS refresh its cache from the server
         except OSError:
             pass
         if time.monotonic() > deadline_s:

@@ -1,4 +1,4 @@
-"""Where hpctrain has been seen: this place as a row of docs/seen-on.md."""
+"""Format this machine as a row for the table of tested platforms in docs/seen-on.md."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ INVITATION = "Not on docs/seen-on.md yet? Send this row, with what you saw, as a
 
 
 def row(machine: str, gpus: str, launcher: str, ranks: str) -> str:
-    """Local. As Markdown, with today's date.
+    """Return a Markdown table row that describes a tested platform, with today's date. Local.
 
     Args:
-        machine: Its name, if it has a public one, or its processors.
-        gpus: Number and kind; "" for none.
-        launcher: With the MPI library.
-        ranks: Their number, on how many nodes.
+        machine: The machine's name if it has a public one, or else its CPU model.
+        gpus: Number and model of the GPUs; "" for none.
+        launcher: The launcher and the MPI library.
+        ranks: The numbers of ranks and nodes.
     """
-    words = (machine, gpus or "none", launcher, ranks, hpctrain.__version__)
-    return f"| {' | '.join(words)} | {time.strftime('%Y-%m-%d')} |"
+    cells = (machine, gpus or "none", launcher, ranks, hpctrain.__version__)
+    return f"| {' | '.join(cells)} | {time.strftime('%Y-%m-%d')} |"

@@ -1,4 +1,4 @@
-"""Ends the examination if it does not come to its end: a hanging network must not hang doctor."""
+"""Timeout that aborts `hpctrain doctor` if the network or a file system hangs."""
 
 from __future__ import annotations
 
@@ -15,34 +15,37 @@ _LATER_S = 5.0
 
 
 class Deadline:
-    """A timer on every rank; the first rank speaks first.
+    """Timer that prints the current stage and aborts all ranks if doctor takes too long.
+
+    It runs on every rank, and expires first on rank 0.
 
     Args:
-        rank: By the launcher.
-        limit_s: After so long all ranks end with 69.
+        rank: This rank according to the launcher.
+        limit_s: Time after which all ranks are aborted with exit code 69.
     """
 
     def __init__(self, rank: int, limit_s: float) -> None:
         self.doing = "local checks"
-        """What this rank is at, for the message."""
+        """The stage that this rank is in, for the timeout message."""
         self.abort: Callable[[int], object] = os._exit
-        """Ends all ranks; without MPI this process alone."""
+        """Aborts all ranks, or only this process as long as MPI is not initialized."""
         self._rank, self._limit_s = rank, limit_s
-        # The others wait: rank 0's message tells what all ranks were at.
+        # The other ranks wait longer, so that usually only rank 0 prints the message.
         self._own_limit_s = limit_s + _LATER_S * (rank > 0)
         self._timer = threading.Timer(self._own_limit_s, self._end)
         self._timer.daemon = True
         self._timer.start()
 
     def cancel(self) -> None:
-        """Local. The end was reached."""
+        """Cancel the timer, because the diagnostics have finished. Local."""
         self._timer.cancel()
 
     @contextmanager
     def starting_mpi(self) -> Iterator[None]:
-        """Local. Put around MPI_Init, in which no Python thread runs, the timer's included.
+        """Return a context manager that applies the timeout to MPI_Init. Local.
 
-        A process that does not come out of it ends with code 1 and its stack.
+        No Python thread runs during MPI_Init, not even the timer. So a process that hangs there is
+        ended by faulthandler, with exit code 1 and a stack trace.
         """
         self.doing = "starting MPI"
         stream = sys.__stderr__

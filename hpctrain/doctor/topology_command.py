@@ -1,4 +1,4 @@
-"""`hpctrain topology`: the levels of this launch, gathered and drawn once."""
+"""The `hpctrain topology` command: gather the hardware hierarchy of a launch and print it."""
 
 from __future__ import annotations
 
@@ -19,26 +19,24 @@ from hpctrain.transport.topology import Topology
 
 @dataclass(frozen=True)
 class Survey:
-    """The levels of one launch, and its groups."""
+    """The switches, nodes and NUMA domains of a launch, and the grouping of its ranks."""
 
     levels: Levels
     groups: tuple[int, ...]
-    """Rank -> group number."""
+    """The group number of each rank."""
 
     def to_json(self) -> str:
-        """Local. Nodes with their ranks, switches and NUMA domains; groups with their ranks."""
-        topology, above = self.levels.topology, self.levels.switches.above
-        nodes = []
-        for node in range(topology.n_nodes):
-            ranks = topology.ranks_on(node)
-            nodes.append(
-                {
-                    "host": topology.hosts[ranks[0]],
-                    "ranks": list(ranks),
-                    "switches": None if above is None else list(above[ranks[0]]),
-                    "numa": [self.levels.domains[rank] for rank in ranks],
-                }
-            )
+        """Serialize the nodes (ranks, switches, NUMA domains) and the groups as JSON. Local."""
+        topology, paths = self.levels.topology, self.levels.switches.above
+        nodes = [
+            {
+                "host": topology.hosts[ranks[0]],
+                "ranks": list(ranks),
+                "switches": None if paths is None else list(paths[ranks[0]]),
+                "numa": [self.levels.domains[rank] for rank in ranks],
+            }
+            for ranks in topology.ranks_by_node
+        ]
         groups: list[list[int]] = [[] for _ in set(self.groups)]
         for rank, group in enumerate(self.groups):
             groups[group].append(rank)
@@ -46,50 +44,50 @@ class Survey:
             "format": 1,
             "ranks": topology.size,
             "nodes": nodes,
-            "switches_unknown": self.levels.switches.reason if above is None else None,
+            "switches_unknown": self.levels.switches.reason if paths is None else None,
             "groups": groups,
         }
         return json.dumps(content, indent=1)
 
 
 def survey(comm: Communicator, environment: Mapping[str, str], rule: str) -> Survey:
-    """Collective. The same on all ranks.
+    """Gather the hardware hierarchy and group the ranks, identically on all ranks. Collective.
 
     Args:
         comm: All ranks.
-        environment: This rank's.
-        rule: What makes a group, see `Levels.groups`.
+        environment: This rank's environment variables.
+        rule: The grouping rule, such as "node"; see `Hierarchy.group_ranks`.
 
     Raises:
-        UsageError: the rule does not fit; on all ranks.
+        UsageError: On all ranks, if the rule cannot be applied.
     """
-    levels = Levels.of(comm, environment)
-    return Survey(levels, levels.groups(rule))
+    hierarchy = Levels.of(comm, environment)
+    return Survey(hierarchy, hierarchy.groups(rule))
 
 
 def alone() -> Levels:
-    """Local. Of one process without a launcher."""
+    """Return the hardware hierarchy of a single process that has no launcher. Local."""
     topology = Topology.from_labels([0], [socket.gethostname()])
-    mine = Address.of(topology.hosts[0], os.environ)
-    return Levels(topology, find_switches([mine], topology), (own_domain(),))
+    address = Address.of(topology.hosts[0], os.environ)
+    return Levels(topology, find_switches([address], topology), (own_domain(),))
 
 
 def run(rule: str, show: Callable[[Survey], int]) -> int:
-    """Collective. Survey this launch and show it on one rank; the exit code.
+    """Gather this launch's topology, print it on one rank, and return the exit code. Collective.
 
     Args:
-        rule: What makes a group.
-        show: Prints it and returns the exit code; called on one rank.
+        rule: The grouping rule, such as "node".
+        show: Prints the result and returns the exit code; called on one rank.
 
     Raises:
-        UsageError: the rule does not fit.
-        BackendError: MPI could not be started.
+        UsageError: The rule cannot be applied.
+        BackendError: MPI could not be initialized.
     """
     launch = launch_from_environment()
     if launch.family == "none":
-        levels = alone()
-        return show(Survey(levels, levels.groups(rule)))
-    started = start(launch)
-    with started.guard.guarded():
-        found = survey(started.comm, os.environ, rule)
-        return tell(started.comm, found if started.comm.rank == 0 else None, show)
+        hierarchy = alone()
+        return show(Survey(hierarchy, hierarchy.groups(rule)))
+    context = start(launch)
+    with context.guard.guarded():
+        report = survey(context.comm, os.environ, rule)
+        return tell(context.comm, report if context.comm.rank == 0 else None, show)

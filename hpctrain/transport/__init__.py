@@ -1,1 +1,1 @@
-"""How ranks talk: communicators, dense reducers, launch and abort guards, the stall watchdog."""
+"""Communication between ranks: communicators, gradient reducers, abort guard and watchdog."""

@@ -1,7 +1,7 @@
-"""The abort guard: a rank that fails says so once and takes all ranks down with it.
+"""Abort all ranks when one rank fails, and print its error once.
 
-Plain mpi4py hangs for ever when one rank raises while the others wait for it.
-Knows MPI only as a function that aborts all ranks.
+With plain mpi4py, a job hangs forever when one rank raises while the others wait for it in a
+collective. This module does not import MPI: it is given a function that aborts all ranks.
 """
 
 from __future__ import annotations
@@ -34,18 +34,22 @@ _ALL_DONE_S = 60.0
 _HEAD_START_S = 0.3
 _LONGEST_HEAD_START_S = 1.0
 _OF_RANK_0_S = 5.0
-"""As long rank 0 alone may speak of an error of ours: as a rule all ranks have the same one, and on
-a busy machine any of them may be first."""
+"""Time that the other ranks give rank 0 to report an `HpctrainError` first. Usually all ranks raise
+the same error, and on a busy machine any of them may get there first.
+"""
 _AFTER_LOSS_S = 3.0
-"""A rank waits so long after the loss of another one. If that rank is ending with an exception of
-its own, it aborts first, and its exit code counts."""
+"""Time to wait before aborting because a peer was lost. If that peer is itself ending with an
+exception, it aborts first, and the job gets its exit code.
+"""
 
 _MISTAKES = (UsageError, ConfigError, DataError)
-"""Where all ranks find the same one they leave together: MPI_Abort would bury it in its words."""
+"""Errors on which the ranks exit normally if all raise the same one, because the output of
+MPI_Abort would bury the message.
+"""
 
 
 def exit_code_of(error: BaseException) -> int:
-    """The process's exit code for an exception. Local."""
+    """Return the process exit code that corresponds to an exception. Local."""
     if isinstance(error, SystemExit):
         if error.code is None or isinstance(error.code, int):
             return error.code or 0
@@ -62,15 +66,15 @@ def _with_type(error: BaseException) -> str:
 
 
 class AbortGuard:
-    """Turns the failure of one rank into the end of all.
+    """Exception handler that terminates all ranks when one rank fails.
 
     Args:
-        label: "rank 1/4 host", put before what is printed.
-        rank: This rank; higher ranks wait before they speak, so that an error which all ranks have
+        label: Prefix of every printed line, such as "rank 1/4 host".
+        rank: This rank. Higher ranks wait before they print, so that an error raised on all ranks
             is printed by the lowest.
-        abort_all: Ends all ranks with an exit code, at once (MPI_Abort).
-        all_leave: Blocks until all ranks have called it with the same word (True), or have not, or
-            its patience ends (False).
+        abort_all: Terminates all ranks immediately with an exit code (MPI_Abort).
+        all_ranks_exit: Returns True once all ranks have called it with the same text, and False
+            if their texts differ or it times out.
     """
 
     def __init__(
@@ -82,9 +86,9 @@ class AbortGuard:
         all_leave: Callable[[str], bool],
     ) -> None:
         self.before_abort: list[Callable[[int], None]] = []
-        """Called with the exit code before all ranks end: MPI_Abort skips atexit."""
+        """Callbacks that get the exit code before all ranks end, since MPI_Abort skips atexit."""
         self.is_no_failure: Callable[[BaseException], bool] = lambda error: False
-        """Asked of what escapes from the main thread: whether the process is done all the same."""
+        """Predicate that marks an uncaught exception of the main thread as a normal exit."""
         self._label = label
         self._rank = rank
         self._abort_all = abort_all
@@ -92,31 +96,31 @@ class AbortGuard:
         self._lock = threading.Lock()
 
     def install(self) -> None:
-        """Catch what escapes from the main thread and from every other one. Local."""
+        """Install the hooks for uncaught exceptions of the main thread and all others. Local."""
         sys.excepthook = self._on_exception
         threading.excepthook = self._on_thread_exception
 
     def abort(
-        self, code: int, message: str | None = None, head_start_s: float | None = None
+        self, code: int, message: str | None = None, delay_s: float | None = None
     ) -> NoReturn:
-        """Print `message` with this rank's label, flush, and end all ranks with `code`. Local.
+        """Print `message` with this rank's label, flush, and abort all ranks with `code`. Local.
 
         Args:
             code: The exit code.
-            message: Several lines are legal.
-            head_start_s: Wait so long before; None: a moment, longer on higher ranks.
+            message: Error text, which may have several lines.
+            delay_s: Time to wait first. By default a short delay that grows with the rank.
         """
         # Only one thread may abort; a second one would cut the first one's message short.
         self._lock.acquire()
-        if head_start_s is None:
-            head_start_s = min(_HEAD_START_S * self._rank, _LONGEST_HEAD_START_S)
-        time.sleep(head_start_s)
+        if delay_s is None:
+            delay_s = min(_HEAD_START_S * self._rank, _LONGEST_HEAD_START_S)
+        time.sleep(delay_s)
         self._say(message, code)
         self._abort_all(code or EXIT_INTERNAL)
         raise SystemExit(code or EXIT_INTERNAL)
 
     def _say(self, message: str | None, code: int) -> None:
-        """The last that this rank has to say: nothing may be left in a buffer."""
+        """Print the final message, run the `before_abort` callbacks, and flush all output."""
         if message:
             lines = message.rstrip("\n").split("\n")
             labelled = "\n".join(f"[{self._label}] {line}" for line in lines)
@@ -132,28 +136,28 @@ class AbortGuard:
 
     @contextlib.contextmanager
     def guarded(self) -> Iterator[None]:
-        """Put around a program's main function. Local.
+        """Return a context manager that aborts all ranks if its block raises. Local.
 
-        An exception inside aborts all ranks. An exit with a non-zero code does so too, unless all
+        Put it around a program's main function. An exit with a non-zero code aborts too, unless all
         ranks exit within a few seconds: then the code is kept and nothing is aborted.
         """
         try:
             yield
-        except SystemExit as leaving:
-            said = leaving.code if isinstance(leaving.code, str) else None
-            self.leave(exit_code_of(leaving), said)
+        except SystemExit as request:
+            message = request.code if isinstance(request.code, str) else None
+            self.leave(exit_code_of(request), message)
             raise
         except BaseException as error:  # whatever it is, the others must not wait
             self._report(error)
 
-    def leave(self, code: int, said: str | None = None) -> None:
-        """Before this rank exits with `code`: end all ranks if others go on. Local.
+    def leave(self, code: int, message: str | None = None) -> None:
+        """Abort all ranks if this rank is about to exit with an error while others continue.
 
-        Returns where the code is 0, or where all ranks come here within a few seconds.
+        Returns if `code` is 0, or if all ranks call this within a few seconds. Local.
         """
         if code and not self._all_leave(""):
-            what = said or f"exits with code {code}"
-            self.abort(code, f"{what} while other ranks go on; ending all ranks")
+            reason = message or f"exits with code {code}"
+            self.abort(code, f"{reason} while other ranks continue; ending all ranks")
 
     def abort_for(self, error: BaseException) -> NoReturn:
         """Print an exception and end all ranks with its exit code. Local."""
@@ -170,6 +174,7 @@ class AbortGuard:
         self.abort(code, text)
 
     def _report(self, error: BaseException) -> NoReturn:
+        """Exit normally if all ranks raised the same user error; otherwise abort all ranks."""
         if isinstance(error, _MISTAKES) and self._all_leave(_with_type(error)):
             self._say(_with_type(error) if self._rank == 0 else None, error.exit_code)
             raise SystemExit(error.exit_code)
@@ -180,8 +185,8 @@ class AbortGuard:
     ) -> None:
         if self.is_no_failure(error):
             # Python then ends as after `sys.exit()`. The others may still wait for this rank.
-            late = f"other ranks did not end within {_ALL_DONE_S:g} s"
-            timer = threading.Timer(_ALL_DONE_S, self.abort, (EXIT_INTERNAL, late))
+            message = f"other ranks did not end within {_ALL_DONE_S:g} s"
+            timer = threading.Timer(_ALL_DONE_S, self.abort, (EXIT_INTERNAL, message))
             timer.daemon = True
             timer.start()
             raise SystemExit(0)

@@ -1,4 +1,4 @@
-"""What carries dense gradients where the configuration leaves it open: NCCL, Horovod or MPI."""
+"""Select the backend of the dense gradient all-reduce: NCCL, Horovod or MPI."""
 
 from __future__ import annotations
 
@@ -16,55 +16,54 @@ Backend = Literal["horovod", "mpi", "nccl"]
 
 
 def choose_backend(
-    wanted: Literal["auto", "horovod", "mpi", "nccl"],
+    choice: Literal["auto", "horovod", "mpi", "nccl"],
     comm: Communicator,
     device: torch.device,
     wire_dtype: WireDtype,
 ) -> tuple[Backend, str]:
-    """Collective: one gather, or nothing. The transport of dense sums, equal on all ranks.
+    """Select the dense all-reduce backend, identically on all ranks.
 
-    "auto" is NCCL where each rank has a whole GPU of its own; else, on CPUs, Horovod where it is
-    installed and can sum these gradients over these ranks; else MPI.
+    "auto" selects NCCL if every rank has a full GPU to itself; otherwise, on CPUs, Horovod if it is
+    installed and can reduce these gradients over these ranks; otherwise MPI. Collective (one
+    all-gather), unless "horovod" or "mpi" is requested.
 
     Args:
-        wanted: `exchange.dense_backend`.
-        comm: The ranks that take part.
-        device: Where this rank's gradients live.
-        wire_dtype: What travels.
+        choice: The value of `exchange.dense_backend`.
+        comm: The participating ranks.
+        device: The device of this rank's gradients.
+        wire_dtype: The dtype in which gradients are sent.
 
     Returns:
-        The transport, and a remark for people: "", or why NCCL or Horovod is there and not used.
+        The backend, and the reason why an available NCCL or Horovod is not used, or "".
 
     Raises:
-        BackendError: on all ranks: "nccl" is wanted, and some of them share a GPU or have none.
+        BackendError: On all ranks, if "nccl" is requested and some share a GPU or have none.
     """
-    if wanted in ("horovod", "mpi"):
-        return wanted, ""
+    if choice in ("horovod", "mpi"):
+        return choice, ""
     from hpctrain.transport import horovod_reducer, nccl_reducer
 
     gpu = gpu_assignment.identity(device.index or 0) if device.type == "cuda" else ""
-    horovod, fault = (
-        (False, "") if wanted == "nccl" else horovod_reducer.fits(comm, device, wire_dtype)
-    )
-    told = comm.allgather_json((gpu, _has_nccl(), nccl_reducer.standing(comm), horovod, fault))
-    cards, built, groups, able, faults = zip(*told, strict=True)
-    used = {(node, card) for node, card in zip(comm.topology.node_of, cards, strict=True) if card}
-    own_card = len(used) == comm.size and all(map(gpu_assignment.is_whole, cards))
-    if wanted == "nccl" and not own_card:
+    horovod = (False, "") if choice == "nccl" else horovod_reducer.fits(comm, device, wire_dtype)
+    gathered = comm.allgather_json((gpu, _has_nccl(), nccl_reducer.standing(comm), *horovod))
+    gpus, has_nccl, groups, has_horovod, problems = zip(*gathered, strict=True)
+    used = {(node, uuid) for node, uuid in zip(comm.topology.node_of, gpus, strict=True) if uuid}
+    exclusive = len(used) == comm.size and all(map(gpu_assignment.is_whole, gpus))
+    if choice == "nccl" and not exclusive:
         raise BackendError(
             f'exchange.dense_backend = "nccl" needs a whole GPU for each of the {comm.size} ranks, '
             f'which use {len(used)} GPU(s) or parts of one; set dense_backend = "auto"'
         )
     free = len(set(groups)) == 1 and groups[0] != nccl_reducer.TAKEN
-    if wanted == "nccl" or (own_card and all(built) and free):
+    if choice == "nccl" or (exclusive and all(has_nccl) and free):
         return "nccl", ""
-    remark = "not by NCCL: torch.distributed runs already" if own_card and all(built) else ""
-    # On GPUs Horovod sums by NCCL, too, which takes neither parts of GPUs nor shared ones.
-    if all(able) and (own_card or not used):
-        return "horovod", remark
-    return "mpi", remark or next(filter(None, faults), "")
+    note = "not by NCCL: torch.distributed runs already" if exclusive and all(has_nccl) else ""
+    # On GPUs Horovod uses NCCL too, which supports neither MIG instances nor shared GPUs.
+    if all(has_horovod) and (exclusive or not used):
+        return "horovod", note
+    return "mpi", note or next(filter(None, problems), "")
 
 
 def _has_nccl() -> bool:
-    """Whether torch has it."""
+    """Return whether this build of torch includes NCCL."""
     return dist.is_available() and dist.is_nccl_available()

@@ -1,13 +1,14 @@
-"""What methods see of the network: protocols and a ledger of bytes and seconds.
+"""Protocols for communication between ranks, and a counter of bytes and seconds.
 
-`Communicator` (threads, mpi) moves numpy buffers between ranks; `DenseReducer` (threads, mpi, hvd,
-nccl) sums gradient buckets while the backward pass still runs, and `GpuParties` (nccl) moves what a
-method adds up itself on GPUs. No method imports MPI or Horovod.
+`Communicator` (MPI, threads) moves numpy buffers between ranks. `DenseReducer` (MPI, Horovod, NCCL,
+threads) all-reduces gradient buckets while the backward pass still runs. `GpuCollectives` (NCCL)
+moves GPU tensors for exchanges that do their own reduction. Exchanges and synchronization methods
+use only these protocols, and never import MPI or Horovod.
 
-Buffers are C-contiguous numpy arrays on the host; a torch CPU tensor goes in as `tensor.numpy()`
-(no copy). Reductions take float32, float64, int32, int64 and uint8 and refuse half precision:
-float16 and bfloat16 travel as bytes (`tensor.view(torch.uint8).numpy()`), because MPI libraries
-either refuse to add them or add them wrongly.
+Buffers are C-contiguous numpy arrays on the host; pass a torch CPU tensor as `tensor.numpy()` (no
+copy). Reductions accept float32, float64, int32, int64 and uint8. Send float16 and bfloat16 as
+bytes (`tensor.view(torch.uint8).numpy()`), because MPI libraries either refuse to add them or add
+them wrongly.
 """
 
 from __future__ import annotations
@@ -27,15 +28,17 @@ if TYPE_CHECKING:
 
 ReduceOp = Literal["sum", "max", "min"]
 BytesSource = Literal["counted", "formula", "link"]
-"""counted: added up where the bytes are handed over; formula: what the algorithm that ran sends by
-its published formula (a library moves the bytes); link: read off the network interface."""
+"""Origin of a byte count. counted: added up at each send call; formula: computed from the published
+formula of the algorithm that a library runs; link: read from the network interface.
+"""
 
 
 @dataclass
 class Ledger:
-    """Bytes this rank sent and seconds it spent in communication calls; shared by all its splits.
+    """Counter of the bytes that this rank sent and the seconds it spent communicating.
 
-    `source` is the least certain source of anything added so far: "formula" wins over "counted".
+    A communicator shares its counter with all that are split from it. `source` is the least certain
+    source of anything added so far: "formula" overrides "counted".
     """
 
     bytes_sent_intra: int = 0
@@ -46,7 +49,7 @@ class Ledger:
     def add(
         self, *, intra: int = 0, inter: int = 0, seconds: float = 0.0, source: BytesSource
     ) -> None:
-        """Add bytes sent inside the node, between nodes, and seconds. Local."""
+        """Add intra-node bytes, inter-node bytes and seconds to the totals. Local."""
         self.bytes_sent_intra += intra
         self.bytes_sent_inter += inter
         self.seconds += seconds
@@ -55,247 +58,243 @@ class Ledger:
 
 
 class Handle(Protocol):
-    """A communication under way. Its buffers must not be touched until it is complete."""
+    """Handle of a non-blocking operation, whose buffers must not be touched until it completes."""
 
     def test(self) -> bool:
-        """True once complete; never blocks. Local."""
-        ...
+        """Return whether the operation has completed, without blocking. Local."""
 
     def wait(self) -> None:
-        """Block until complete. Local."""
-        ...
+        """Block until the operation has completed. Local."""
 
 
 class SharedWindow(Protocol):
-    """Memory that every rank of one node reads and writes directly: one slice per rank."""
+    """Shared memory that all ranks of a node read and write directly, with one slice per rank."""
 
     slices: Sequence[np.ndarray]
     """uint8 arrays, one per rank of the communicator, aliasing the same physical memory."""
 
     def fence(self) -> None:
-        """Collective. Stores made before it are visible to all ranks after it."""
-        ...
+        """Synchronize the ranks, making all earlier writes visible to all of them. Collective."""
 
     def close(self) -> None:
-        """Collective. The slices must not be used afterwards."""
-        ...
+        """Free the shared memory; the slices must not be used afterwards. Collective."""
 
 
 class Mailbox(Protocol):
-    """Messages without a matching receive; nobody ever waits for anybody (sync rules' async forms).
+    """Non-blocking message queue between ranks that needs no matching receive calls.
 
-    Messages from one source arrive in the order in which they were posted.
+    Asynchronous synchronization methods use it. Messages from one source arrive in the order in
+    which they were posted.
     """
 
     def post(self, dest: int, payload: np.ndarray) -> None:
-        """Send a copy of `payload` (any dtype; arrives as uint8) to `dest`. Local, never blocks."""
-        ...
+        """Send a copy of `payload` to rank `dest` without blocking; it arrives as uint8. Local."""
 
     def poll(self) -> list[tuple[int, np.ndarray]]:
-        """(source, uint8 payload) of every message that has arrived. Local, never blocks."""
-        ...
+        """Return (source rank, uint8 payload) of each arrived message, without blocking. Local."""
 
     def drain(self) -> list[tuple[int, np.ndarray]]:
-        """Collective. All messages posted to this rank before any rank called `drain`."""
-        ...
+        """Wait for and return all messages posted to this rank before any rank called `drain`.
+
+        Collective.
+        """
 
 
 class Communicator(Protocol):
-    """A group of ranks. A verb is collective over them, in call order, unless it says Local."""
+    """A group of ranks with MPI-style collective and point-to-point operations.
+
+    Every method is collective over the group, in call order, unless it is marked Local.
+    """
 
     rank: int
     size: int
     topology: Topology
-    """Of this communicator's ranks (rank numbers are this communicator's)."""
+    """Node placement of this communicator's ranks, by their rank numbers in it."""
     ledger: Ledger
     any_thread: bool
-    """Whether any thread may call this communicator, while other threads call other ones."""
+    """True if any thread may use this communicator while other threads use other ones."""
     algorithm: str
-    """What runs an all-reduce, for people, as far as the library tells."""
+    """Human-readable name of the all-reduce algorithm, as far as the library reveals it."""
 
     def barrier(self) -> None: ...
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
-        """In place; the result is bitwise equal on all ranks."""
-        ...
+        """All-reduce `buffer` in place; the result is bitwise identical on all ranks."""
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
-        """As `allreduce`, without waiting."""
-        ...
+        """Start a non-blocking in-place all-reduce of `buffer`, and return its handle."""
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        """`recv` (size * send.size entries) takes every rank's `send`, in rank order."""
-        ...
+        """Start a non-blocking all-gather of every rank's `send` into `recv`, in rank order.
+
+        `recv` has size * send.size elements.
+        """
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
-        """Slice j of `send` goes to rank j; slice i of `recv` comes from rank i (equal slices)."""
-        ...
+        """Start a non-blocking all-to-all of equally long slices.
+
+        Slice j of `send` goes to rank j, and slice i of `recv` comes from rank i.
+        """
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
-        """In place: this rank's part (`state.shard_bounds`) becomes the sum; the rest is lost."""
-        ...
+        """Sum `buffer` over all ranks in place, leaving each rank only its shard of the sum.
+
+        Shards are those of `state.shard_bounds`. The rest of the buffer is undefined afterwards.
+        """
 
     def allgather(self, buffer: np.ndarray) -> None:
-        """In place: each rank's part (`state.shard_bounds`) of its buffer reaches all."""
-        ...
+        """All-gather in place: copy each rank's shard of `buffer` to all other ranks.
+
+        Shards are those of `state.shard_bounds`.
+        """
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
-        """Every rank's payload, in rank order; lengths may differ, empty is legal."""
-        ...
+        """Return the byte strings of all ranks in rank order; their lengths may differ, or be 0."""
 
     def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
-        """`root`'s buffer to all, in place; each node's link carries it once.
+        """Broadcast `buffer` from rank `root` in place, crossing each node's link only once.
 
-        Segments travel down a chain of one rank per node, and inside each node from that rank.
+        Segments are pipelined along a chain of one rank per node, and from that rank along a chain
+        within its node.
         """
-        ...
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
-        """`root`'s payload on every rank; the others pass None."""
-        ...
+        """Broadcast a byte string from rank `root` and return it; the other ranks pass None."""
 
     def allgather_json(self, value: Any) -> list[Any]:
-        """Every rank's value, in rank order, as JSON brings it: tuples arrive as lists."""
-        ...
+        """All-gather a JSON-serializable value, in rank order. Tuples arrive as lists."""
 
     def broadcast_json(self, value: Any, root: int = 0) -> Any:
-        """`root`'s value on every rank, as JSON brings it; the others may pass anything."""
-        ...
+        """Broadcast a JSON-serializable value from `root`; the others' values are ignored."""
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
-        """Local."""
-        ...
+        """Start a non-blocking send of `buffer` to rank `dest`. Local."""
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
-        """Local. The message must fill `buffer` exactly."""
-        ...
+        """Start a non-blocking receive from `source`, which must fill `buffer` exactly. Local."""
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
-        """Ranks with equal `color` form a communicator, ordered by (key, rank); None opts out."""
-        ...
+        """Split into one communicator per `color`, with ranks ordered by (key, rank).
+
+        A rank that passes None joins none and gets None.
+        """
 
     def split_by(self, groups: Sequence[int], order: Sequence[int] | None = None) -> Communicator:
-        """As `split`, where all ranks know every rank's number and key, and nobody opts out.
+        """Split into one communicator per group, from a group assignment that all ranks know.
 
         Args:
-            groups: Rank -> number of its group.
-            order: Rank -> key by which each group is ordered; None: by rank.
+            groups: The group number of each rank.
+            order: Each rank's sort key within its group; None orders by rank.
         """
-        ...
 
     def duplicate(self) -> Communicator:
-        """The same ranks in the same order, with calls and messages of their own."""
-        ...
+        """Return a new communicator of the same ranks, whose operations are independent of this."""
 
     def node(self) -> Communicator:
-        """The ranks on this rank's node (collective the first time, then cached)."""
-        ...
+        """Return the communicator of the ranks on this node. Collective once, then cached."""
 
     def cross(self) -> Communicator:
-        """The ranks with this rank's place inside their nodes (collective once, then cached).
+        """Return the communicator of the ranks that have this rank's local rank, one per node.
 
-        With uneven nodes, higher places exist on fewer nodes and their communicators are smaller.
+        Collective once, then cached. With uneven nodes, higher local ranks exist on fewer nodes and
+        have smaller communicators.
         """
-        ...
 
     def window(self, nbytes: int) -> SharedWindow:
-        """Shared memory of `nbytes` for this rank (may differ by rank, 0 is legal).
+        """Allocate a shared-memory window with `nbytes` for this rank (may differ, or be 0).
 
         Raises:
-            BackendError: the ranks of this communicator are not all on one node, or /dev/shm has
-                too little room (checked before allocation; the message says how much it has).
+            BackendError: The ranks are not all on one node, or /dev/shm has too little free space.
+                This is checked before the allocation, and the message gives the free space.
         """
-        ...
 
     def mailbox(self) -> Mailbox: ...
 
 
 class DenseReducer(Protocol):
-    """Sums gradient buckets over all ranks while backward still computes.
+    """All-reduces gradient buckets (as sums), overlapped with the backward pass.
 
-    Buckets are numbered 0..n-1 and every rank starts every bucket once per step in that order.
+    Buckets are numbered 0..n-1, and every rank starts every bucket once per step in that order.
     """
 
     name: str
-    """"horovod", "mpi", "nccl" or "threads"."""
+    """The backend: "horovod", "mpi", "nccl" or "threads"."""
     algorithm: str
-    """What moves the bytes, as far as the library tells: e.g. "ring >= 1 MiB (Open MPI tuned)"."""
+    """The all-reduce algorithm, as far as known, such as "ring >= 1 MiB (Open MPI tuned)"."""
 
     @property
     def current(self) -> int:
-        """The bucket that is being waited for, -1 when none; the watchdog's thread reads it."""
-        ...
+        """Index of the bucket being waited for, or -1. The watchdog thread reads it."""
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
-        """Begin the in-place sum over ranks of a contiguous 1-D tensor. Collective.
+        """Start the in-place all-reduce of a bucket, a contiguous 1-D tensor. Collective.
 
-        Returns at once; the tensor must not be touched before `finish`.
+        Returns immediately; the tensor must not be touched before `finish`.
         """
-        ...
 
     def finish(self) -> None:
-        """Wait until every started bucket holds its sum. Collective."""
-        ...
+        """Wait until the all-reduce of every started bucket has completed. Collective."""
 
     def close(self) -> None:
-        """Collective. End threads and free what was allocated."""
-        ...
+        """Stop the reducer's threads and free its resources. Collective."""
 
 
 class ScatteringReducer(DenseReducer, Protocol):
-    """A `DenseReducer` that leaves each rank its part (`state.shard_bounds`) of a sum only."""
+    """A `DenseReducer` that reduce-scatters, so that each rank gets only its shard of a sum.
+
+    Shards are those of `state.shard_bounds`.
+    """
 
     def spread(self, vectors: Sequence[torch.Tensor]) -> None:
-        """Collective, in place: each rank's part of each vector reaches all."""
-        ...
+        """All-gather each vector in place, from the shards that the ranks hold. Collective."""
 
 
 class GpuReducer(DenseReducer, Protocol):
-    """A `DenseReducer` of GPU memory, which also moves what its user adds up itself."""
+    """A `DenseReducer` of GPU tensors that also provides collectives for custom reductions."""
 
     averages: bool
-    """Whether sums are divided by the number of ranks on their way; at first they are not."""
+    """True if the all-reduce averages instead of summing. Initially False."""
 
     def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
-        """Open the connections that sums of these buckets need; they stay unchanged. Collective."""
-        ...
+        """Open the connections that these buckets will need, without changing them. Collective."""
 
-    def between(self, parties: Sequence[Sequence[int]]) -> GpuParties:
-        """Collective. Equally large parties of ranks, which hold all ranks once."""
-        ...
+    def between(self, groups: Sequence[Sequence[int]]) -> GpuParties:
+        """Create the process groups for collectives within and across groups of ranks.
+
+        The groups must be equally large and contain every rank once. Collective.
+        """
 
 
 class GpuParties(Protocol):
-    """Moves tensors of equal shape inside parties, and between the ranks at one place of them.
+    """Two-level GPU collectives: within a group of ranks, and across groups by local rank.
 
-    All calls are collective and stand in a block `beside()`: the host does not wait for them.
+    All ranks pass tensors of the same shape. Every call is collective and is made inside
+    `side_stream()`, so the host does not wait for it.
     """
 
     party: int
-    """This rank's."""
+    """Index of this rank's group."""
     count: int
-    """Of parties."""
+    """Number of groups."""
     place: int
-    """Of this rank in its party."""
+    """Index of this rank within its group."""
     places: int
-    """Ranks in a party."""
+    """Number of ranks in each group."""
 
     def beside(self) -> AbstractContextManager[object]:
-        """What is queued in this block waits for what is there, and runs beside what follows."""
-        ...
+        """Return a context manager that enqueues GPU work on the communication stream.
+
+        That work waits for what the current stream holds so far, and overlaps with what follows.
+        """
 
     def wait_stream(self) -> None:
-        """What is queued from now on waits for all such blocks."""
-        ...
+        """Make the current stream wait for all work enqueued on the communication stream."""
 
-    def part_of_sum(self, whole_N: torch.Tensor) -> torch.Tensor:
-        """(places * n,) -> (n,): of the sum over the party the part at this rank's place."""
-        ...
+    def part_of_sum(self, full_N: torch.Tensor) -> torch.Tensor:
+        """Sum a vector within the group and return this rank's shard: (group_size * n,) -> (n,)."""
 
-    def swap(self, leaving_PN: torch.Tensor) -> torch.Tensor:
-        """Row p goes to party p; row p of the result is from there."""
-        ...
+    def swap(self, send_PN: torch.Tensor) -> torch.Tensor:
+        """Exchange rows across groups: row p is sent to, and received from, group p."""
 
-    def gather(self, own_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
-        """The rows of all parties at this place, or of all places of this party, in order."""
-        ...
+    def gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
+        """All-gather rows in order, within the group if `inside`, and otherwise across groups."""

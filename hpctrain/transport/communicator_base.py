@@ -1,4 +1,4 @@
-"""Verbs that both communicators share: checks of buffers, and what is made of simpler verbs."""
+"""Base class of the MPI and thread communicators, and the buffer checks that they share."""
 
 from __future__ import annotations
 
@@ -12,18 +12,19 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator, Handle, Ledger, ReduceOp
 from hpctrain.transport.topology import Topology
 
 _SEGMENTS_AHEAD = 4
-"""Broadcast segments that are posted before the oldest is complete: enough to keep a link busy."""
+"""Number of broadcast segments in flight at a time: enough to keep a link busy."""
 
 REDUCIBLE = ("float32", "float64", "int32", "int64", "uint8")
 _NATIVE = frozenset(map(np.dtype, REDUCIBLE))
 
 
 def check_buffer(buffer: np.ndarray) -> None:
-    """Refuse what cannot be sent without a copy. Local.
+    """Check that a buffer is a C-contiguous numpy array, which can be sent without a copy. Local.
 
     Raises:
         TypeError: not a numpy array.
@@ -42,7 +43,7 @@ def check_buffer(buffer: np.ndarray) -> None:
 
 
 def check_reduction(buffer: np.ndarray, op: ReduceOp) -> None:
-    """Refuse reductions that MPI libraries cannot do or do wrongly. Local.
+    """Check that MPI libraries support this reduction and dtype, and compute it correctly. Local.
 
     Raises:
         TypeError: the dtype is not in `REDUCIBLE`.
@@ -53,7 +54,7 @@ def check_reduction(buffer: np.ndarray, op: ReduceOp) -> None:
         raise ValueError(f'a reduction is "sum", "max" or "min"; got "{op}"')
     if buffer.dtype not in _NATIVE:
         raise TypeError(
-            f"reductions take {', '.join(REDUCIBLE)}; got {buffer.dtype}; half precision travels "
+            f"reductions take {', '.join(REDUCIBLE)}; got {buffer.dtype}; half precision is sent "
             "as bytes (exchange.wire_dtype) because MPI libraries add it wrongly"
         )
 
@@ -69,23 +70,23 @@ def check_slices(send: np.ndarray, recv: np.ndarray, *, size: int, verb: str) ->
     expected = send.size * size if verb == "iallgather" else send.size
     if send.dtype != recv.dtype or recv.size != expected:
         raise ValueError(
-            f"{verb} over {size} ranks of {send.size} entries of {send.dtype} needs a receive "
+            f"{verb} over {size} ranks of {send.size} elements of {send.dtype} needs a receive "
             f"buffer of {expected} of the same dtype; got {recv.size} of {recv.dtype}"
         )
     if verb == "ialltoall" and send.size % size:
         raise ValueError(
-            f"ialltoall needs equal slices: {send.size} entries are not divisible by {size} ranks"
+            f"ialltoall needs equal slices: {send.size} elements are not divisible by {size} ranks"
         )
 
 
 def as_bytes(buffer: np.ndarray) -> np.ndarray:
-    """The same memory as a flat uint8 array. Local."""
+    """Return a flat uint8 view of a buffer's memory. Local."""
     return buffer.reshape(-1).view(np.uint8) if buffer.size else np.empty(0, np.uint8)
 
 
 @contextmanager
 def timed(ledger: Ledger) -> Iterator[None]:
-    """Add the block's wall time to the ledger's seconds. Local."""
+    """Add the wall time of the `with` block to a traffic counter's seconds. Local."""
     started_s = time.perf_counter()
     try:
         yield
@@ -94,10 +95,10 @@ def timed(ledger: Ledger) -> Iterator[None]:
 
 
 class SharedVerbs(ABC):
-    """Broadcasts over point-to-point messages, and the node and cross communicators.
+    """Base class that builds broadcasts, JSON collectives and sub-communicators on primitives.
 
-    A communicator derives from it and offers `relay_send` and `relay_recv`: untimed, counted
-    messages that cannot be confused with the caller's own `isend` and `irecv`.
+    A subclass provides `relay_send` and `relay_recv`: point-to-point messages that are counted but
+    not timed, and that cannot be confused with the caller's `isend` and `irecv`.
     """
 
     rank: int
@@ -109,36 +110,32 @@ class SharedVerbs(ABC):
 
     @abstractmethod
     def relay_send(self, buffer: np.ndarray, dest: int) -> Handle:
-        """Begin to send uint8 data. Local."""
+        """Start a non-blocking send of one uint8 segment of a broadcast. Local."""
 
     @abstractmethod
     def relay_recv(self, buffer: np.ndarray, source: int) -> Handle:
-        """Begin to receive uint8 data. Local."""
-
-    @abstractmethod
-    def count_message(self, dest: int, nbytes: int) -> None:
-        """Count a message that is handed over for `dest`. Local."""
+        """Start a non-blocking receive of one uint8 segment of a broadcast. Local."""
 
     @abstractmethod
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
-        """As `Communicator.allgather_bytes`. Collective."""
+        """Return the byte strings of all ranks, in rank order. Collective."""
 
     @abstractmethod
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
-        """As `Communicator.split`. Collective."""
+        """Split into one communicator per `color`, ordered by (key, rank). Collective."""
 
     def split_by(self, groups: Sequence[int], order: Sequence[int] | None = None) -> Communicator:
-        """As `Communicator.split_by`. Collective."""
-        found = self.split(groups[self.rank], self.rank if order is None else order[self.rank])
-        assert found is not None
-        return found
+        """Split by each rank's group number in `groups`, ordered by `order` or rank. Collective."""
+        comm = self.split(groups[self.rank], self.rank if order is None else order[self.rank])
+        assert comm is not None
+        return comm
 
     def duplicate(self) -> Communicator:
-        """As `Communicator.duplicate`. Collective."""
+        """Return a new, independent communicator of the same ranks. Collective."""
         return self.split_by([0] * self.size)
 
     def broadcast(self, buffer: np.ndarray, root: int, segment_bytes: int = 1 << 20) -> None:
-        """As `Communicator.broadcast`. Collective. Bytes are counted."""
+        """Broadcast `buffer` in place in pipelined segments, and count the bytes. Collective."""
         check_buffer(buffer)
         if not 0 <= root < self.size or segment_bytes < 1:
             raise ValueError(
@@ -149,7 +146,10 @@ class SharedVerbs(ABC):
             self._relay(as_bytes(buffer), root, segment_bytes)
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
-        """As `Communicator.broadcast_bytes`. Collective. Bytes are counted, the length's 8 too."""
+        """Broadcast a byte string: first its length (8 counted bytes), then its data.
+
+        Collective.
+        """
         if not 0 <= root < self.size or (payload is None) == (self.rank == root):
             raise ValueError(
                 f"broadcast_bytes takes a root from 0 to {self.size - 1}, its payload there and "
@@ -167,27 +167,45 @@ class SharedVerbs(ABC):
         return data.tobytes()
 
     def allgather_json(self, value: Any) -> list[Any]:
-        """As `Communicator.allgather_json`. Collective."""
-        return [json.loads(said) for said in self.allgather_bytes(json.dumps(value).encode())]
+        """All-gather a JSON-serializable value, and return the values in rank order. Collective."""
+        return [json.loads(data) for data in self.allgather_bytes(json.dumps(value).encode())]
 
     def broadcast_json(self, value: Any, root: int = 0) -> Any:
-        """As `Communicator.broadcast_json`. Collective."""
+        """Broadcast a JSON-serializable value from rank `root`, and return it. Collective."""
         payload = json.dumps(value).encode() if self.rank == root else None
         return json.loads(self.broadcast_bytes(payload, root))
 
     def node(self) -> Communicator:
-        """As `Communicator.node`. Collective the first time."""
+        """Return the communicator of the ranks on this node. Collective the first time."""
         if self._node is None:
             self._node = self.split_by(self.topology.node_of)
         return self._node
 
     def cross(self) -> Communicator:
-        """As `Communicator.cross`. Collective the first time."""
+        """Return the communicator of the ranks with this local rank. Collective the first time."""
         if self._cross is None:
             self._cross = self.split_by(self.topology.local_ranks)
         return self._cross
 
+    def count_message(self, dest: int, nbytes: int) -> None:
+        """Add a point-to-point message for rank `dest` to the traffic counter. Local."""
+        intra, inter = self.topology.to_peer_bytes(self.rank, dest, nbytes)
+        self.ledger.add(intra=intra, inter=inter, source="counted")
+
+    def _count_bytes(self, sent: tuple[int, int]) -> None:
+        """Add the (intra-node, inter-node) bytes of a collective, computed by formula."""
+        self.ledger.add(intra=sent[0], inter=sent[1], source="formula")
+
+    def _check_single_node(self) -> None:
+        """Raise `BackendError` unless all ranks are on one node, as shared memory requires."""
+        if self.topology.n_nodes > 1:
+            raise BackendError(
+                f"a shared window needs all ranks on one node; these are "
+                f"{self.topology.describe()}; use comm.node().window(...)"
+            )
+
     def _relay(self, data: np.ndarray, root: int, segment_bytes: int) -> None:
+        """Receive each segment from the previous rank of the broadcast chain, and forward it."""
         source, destinations = self.topology.broadcast_route(self.rank, root)
         segments = [data[at : at + segment_bytes] for at in range(0, data.size, segment_bytes)]
         receiving: deque[Handle] = deque()

@@ -1,6 +1,6 @@
-"""Where libraries keep programs that they compiled: in a folder that only this user can open.
+"""Redirect the compile caches of torch and other libraries to a private directory.
 
-Left to itself, torch loads them from a folder of /tmp that anybody can make first.
+By default torch loads compiled code from a directory in /tmp that any user could create first.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from pathlib import Path
 from hpctrain.transport.private_tmpdir import private_folder
 
 PLACE = "HPCTRAIN_CACHES"
-"""Variable that names a disk of the node, for the caches that else lie in $HOME too. Job scripts
-set it: $HOME is often small, slow, or without file locks."""
+"""Environment variable that names a node-local directory for the caches that default to $HOME too.
+Job scripts set it, because $HOME is often small, slow, or without file locks.
+"""
 _IN_TMP = {"TORCHINDUCTOR_CACHE_DIR": "inductor"}
 _IN_HOME = {
     "XDG_CACHE_HOME": "",
@@ -23,34 +24,35 @@ _IN_HOME = {
     "MPLCONFIGDIR": "matplotlib",
     "TRITON_CACHE_DIR": "triton",
 }
-"""Variable -> its folder below the private one."""
+"""Subdirectory of the private directory for each environment variable."""
 
 
 def keep_caches_private(environ: MutableMapping[str, str] = os.environ) -> None:
-    """Set the libraries' variables, but for those that a person has set. Local.
+    """Point the libraries' cache variables at a directory that only this user can open. Local.
 
-    Call it before they compile anything.
+    Variables that are already set are kept. Call it before anything is compiled.
     """
-    place = environ.get(PLACE, "")
-    wanted = _IN_TMP | (_IN_HOME if place else {})
-    missing = {name: below for name, below in wanted.items() if name not in environ}
+    configured = environ.get(PLACE, "")
+    caches = _IN_TMP | (_IN_HOME if configured else {})
+    missing = {name: subdir for name, subdir in caches.items() if name not in environ}
     if not missing:
         return
     try:
-        there = Path(place or tempfile.gettempdir())
-        there = there if _is_safe(there) else Path("/tmp")
-        folder = private_folder(there, f"hpctrain-caches-{os.geteuid()}")
-    except OSError:  # no room, or no such place
+        parent = Path(configured or tempfile.gettempdir())
+        parent = parent if _is_safe(parent) else Path("/tmp")
+        folder = private_folder(parent, f"hpctrain-caches-{os.geteuid()}")
+    except OSError:  # the disk is full, or the directory does not exist
         folder = Path.home() / ".cache" / "hpctrain"
-    environ.update({name: str(folder / below) for name, below in missing.items()})
+    environ.update({name: str(folder / subdir) for name, subdir in missing.items()})
 
 
-def _is_safe(place: Path) -> bool:
-    """Whether nobody can rename what others have made there. On another node it may be missing."""
-    if not place.is_dir():
+def _is_safe(path: Path) -> bool:
+    """Return whether a directory exists and other users cannot rename this user's files in it.
+
+    A configured directory may exist on one node and be missing on another.
+    """
+    if not path.is_dir():
         return False
-    found = place.stat()
-    others_write = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-    return found.st_uid in (0, os.geteuid()) and (
-        not others_write or bool(found.st_mode & stat.S_ISVTX)
-    )
+    info = path.stat()
+    shared = info.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return info.st_uid in (0, os.geteuid()) and (not shared or bool(info.st_mode & stat.S_ISVTX))

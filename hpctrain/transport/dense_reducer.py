@@ -1,4 +1,4 @@
-"""Chooses what carries dense sums: Horovod, MPI, NCCL, or threads in tests."""
+"""Factory for the dense gradient reducer: Horovod, MPI, NCCL, or threads in tests."""
 
 from __future__ import annotations
 
@@ -25,22 +25,21 @@ def make_reducer(
     *,
     scatter: bool = False,
 ) -> DenseReducer | None:
-    """Collective. The configured transport of dense sums; None where there is one rank.
+    """Create the gradient reducer of the configured backend, or None for one rank. Collective.
 
     Args:
-        backend: What carries the buckets between processes.
-        wire_dtype: Number format on the network.
+        backend: The library that all-reduces the buckets.
+        wire_dtype: The dtype in which gradients are sent.
         names: One name per bucket.
-        comm: The ranks that take part.
-        device: Where the gradients live.
-        stall_check_s: After so long Horovod's own stall check speaks.
-        abort_s: After so long NCCL gives a sum up; None: never.
-
-        scatter: Leave each rank its part of a sum only; `spread` then brings what was made of it to
-            all. Horovod does not do it.
+        comm: The participating ranks.
+        device: The device of the gradients.
+        stall_check_s: Time after which Horovod's own stall check warns.
+        abort_s: Timeout of an NCCL collective; None means no timeout.
+        scatter: Reduce-scatter instead of all-reduce; `all_gather` later distributes the updated
+            shards. Horovod does not support this, so MPI takes its place.
 
     Raises:
-        BackendError: the backend is not available here.
+        BackendError: The backend is not available here.
     """
     if comm.size == 1:
         return None
@@ -51,20 +50,14 @@ def make_reducer(
         return ThreadReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
     from hpctrain.transport.backend_selection import choose_backend
 
-    chosen, remark = choose_backend(backend, comm, device, wire)
-    if scatter and chosen == "horovod":
-        chosen = "mpi"
+    chosen, note = choose_backend(backend, comm, device, wire)
     if chosen == "nccl":
         from hpctrain.transport.nccl_reducer import NcclReducer
 
         return NcclReducer(
-            comm,
-            names=names,
-            wire_dtype=wire,
-            scatter=scatter,
-            timeout_s=abort_s or _FOR_EVER_S,
+            comm, names=names, wire_dtype=wire, scatter=scatter, timeout_s=abort_s or _FOR_EVER_S
         )
-    if chosen == "horovod":
+    if chosen == "horovod" and not scatter:
         from hpctrain.transport.horovod_reducer import HorovodReducer
 
         return HorovodReducer(
@@ -73,12 +66,14 @@ def make_reducer(
     from hpctrain.transport.mpi_reducer import MpiReducer
 
     reducer = MpiReducer(comm, names=names, wire_dtype=wire, scatter=scatter)
-    reducer.algorithm += f" ({remark})" if remark else ""
+    reducer.algorithm += f" ({note})" if note else ""
     return reducer
 
 
 def prepare_horovod(comm: Communicator, labels: Sequence[Hashable], stall_check_s: float) -> None:
-    """Let ranks with equal labels make Horovod reducers of their own. Collective over all ranks.
+    """Register a Horovod process set for each group of equally labelled ranks.
+
+    Each group can then create its own Horovod reducers. Collective over all ranks.
 
     Raises:
         BackendError: Horovod is not available here.
@@ -90,11 +85,11 @@ def prepare_horovod(comm: Communicator, labels: Sequence[Hashable], stall_check_
 
 
 def reducer_tally(reducer: DenseReducer | None) -> dict[str, float]:
-    """Return what metrics.jsonl records of a reducer's last step. Local."""
+    """Return the metrics.jsonl fields that describe a reducer's last step. Local."""
     completed = getattr(reducer, "completed", 0)
     return {"horovod_allreduces": completed} if completed else {}
 
 
 def _is_of_threads(comm: Communicator) -> bool:
-    threads = sys.modules.get("hpctrain.transport.threads")  # only who uses them loads them
+    threads = sys.modules.get("hpctrain.transport.threads")  # imported only if it is in use
     return threads is not None and isinstance(comm, threads.ThreadCommunicator)

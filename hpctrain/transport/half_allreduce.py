@@ -1,10 +1,10 @@
-"""Sums over ranks of values that travel in half precision, as bytes.
+"""All-reduce of CPU gradient buckets, natively or in half precision sent as bytes.
 
-Each rank owns one slice of the vector. All-to-all: every rank sends each slice, rounded to half
-precision, to its owner. The owner adds the P contributions in float32, in rank order, and rounds
-once. All-gather: the rounded sums go round a ring in rank order. So both directions carry half
-precision, every rank ends with the same bits, and a value is rounded twice (once per rank before
-the sum, once after), however many ranks there are.
+In half precision, each rank owns one shard of the vector. All-to-all: every rank sends each shard,
+rounded to half precision, to its owner. The owner adds the P contributions in float32, in rank
+order, and rounds once. All-gather: the rounded sums pass around a ring in rank order. So both
+phases send half precision, all ranks get bitwise identical results, and a value is rounded twice
+(on each rank before the sum, and once after it) for any number of ranks.
 
 float16 overflows to inf above 65504: scale gradients before the exchange, or use bfloat16.
 """
@@ -30,22 +30,32 @@ _TO_OWNER, _ROUND = 0, 1
 
 
 def tensor_bytes(tensor: torch.Tensor) -> np.ndarray:
-    """The memory of a contiguous CPU tensor as a uint8 array. Local."""
+    """Return a uint8 numpy view of a contiguous CPU tensor's memory. Local."""
     return tensor.detach().view(torch.uint8).numpy()
 
 
 def describe(comm: Communicator, wire_dtype: WireDtype) -> str:
-    """What moves the bytes, for people. Local."""
+    """Return a human-readable name of the all-reduce algorithm for a wire dtype. Local."""
     if wire_dtype == "native":
         return comm.algorithm
     return f"{wire_dtype} bytes: all-to-all, float32 sum in rank order, ring all-gather"
 
 
+def cast_bucket(
+    buffers: dict[int, torch.Tensor], index: int, bucket: torch.Tensor, dtype: torch.dtype
+) -> torch.Tensor:
+    """Copy a bucket into a buffer of `dtype`, which `buffers[index]` keeps for reuse. Local."""
+    wire = buffers.get(index)
+    if wire is None or wire.shape != bucket.shape or wire.device != bucket.device:
+        wire = buffers[index] = torch.empty_like(bucket, dtype=dtype)
+    return wire.copy_(bucket)
+
+
 class BucketOrder:
-    """Refuses buckets that are not started once per step in index order, or that cannot be summed.
+    """Checks that gradient buckets are reducible and are started once per step in index order.
 
     Args:
-        names: one name per bucket.
+        names: One name per bucket.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -53,7 +63,7 @@ class BucketOrder:
         self._next = 0
 
     def check(self, index: int, bucket: torch.Tensor) -> None:
-        """Check a bucket that is about to start. Local.
+        """Check the index, shape and dtype of a bucket whose all-reduce is about to start. Local.
 
         Raises:
             ValueError: out of order, or not a contiguous vector of floating-point numbers.
@@ -71,18 +81,19 @@ class BucketOrder:
         self._next += 1
 
     def restart(self) -> None:
-        """Begin the next step. Local."""
+        """Reset the expected bucket index to 0 for the next step. Local."""
         self._next = 0
 
 
 class BucketSum:
-    """Sums CPU buckets over `comm`, in place; the same bits on every rank.
+    """In-place all-reduce of CPU buckets, with bitwise identical results on all ranks.
 
     Args:
-        comm: point-to-point messages (tags 0 and 1) and all-reduces of this object only.
-        wire_dtype: "native" (float32 or float64, all-reduce), "float16" or "bfloat16".
-        scatter: A rank gets its own part of a sum alone (`state.shard_bounds` of the bucket); what
-            the rest of the bucket holds afterwards has no meaning.
+        comm: A communicator whose all-reduces and tags 0 and 1 only this object uses.
+        wire_dtype: "native" (the library's all-reduce of float32 or float64), "float16" or
+            "bfloat16".
+        scatter: Reduce-scatter instead: a rank gets only its shard of the sum
+            (`state.shard_bounds`), and the rest of the bucket is undefined afterwards.
     """
 
     def __init__(self, comm: Communicator, wire_dtype: WireDtype, *, scatter: bool = False) -> None:
@@ -93,7 +104,7 @@ class BucketSum:
         self._total = torch.empty(0, dtype=torch.float32, device="cpu")
 
     def run(self, bucket: torch.Tensor) -> None:
-        """Sum a contiguous 1-D CPU tensor over the ranks. Collective. Overwrites `bucket`.
+        """Sum a contiguous 1-D CPU tensor over all ranks, in place. Collective.
 
         Raises:
             TypeError: a half-precision bucket with wire_dtype = "native".
@@ -119,59 +130,63 @@ class BucketSum:
             bucket.copy_(half)
 
     def spread(self, vectors: Sequence[torch.Tensor]) -> None:
-        """In place: each rank's part of contiguous 1-D tensors reaches all. Collective.
+        """All-gather contiguous 1-D tensors in place, from each rank's shard. Collective.
 
-        The host waits for a GPU once, however many they are.
+        GPU tensors are staged in host memory, with one host synchronization for all of them.
         """
-        plain = [vector.detach() for vector in vectors]
-        on_host = [self._leave(vector) for vector in plain]
-        if plain and plain[0].is_cuda:
-            torch.cuda.current_stream(plain[0].device).synchronize()
-        for vector, there in zip(plain, on_host, strict=True):
-            self._comm.allgather(there.numpy())
+        detached = [vector.detach() for vector in vectors]
+        on_host = [self._leave(vector) for vector in detached]
+        if detached and detached[0].is_cuda:
+            torch.cuda.current_stream(detached[0].device).synchronize()
+        for vector, host in zip(detached, on_host, strict=True):
+            self._comm.allgather(host.numpy())
             if vector.is_cuda:
-                vector.copy_(there, non_blocking=True)
+                vector.copy_(host, non_blocking=True)
 
     def _leave(self, vector: torch.Tensor) -> torch.Tensor:
-        """Host memory for all of it, with this rank's part on its way there; of the CPU itself."""
+        """Return a host buffer for a GPU vector, and start copying this rank's shard into it.
+
+        A CPU vector is returned as it is.
+        """
         if not vector.is_cuda:
             return vector
-        there = host_buffer(vector.shape, vector.dtype, vector.device)
-        mine = slice(*shard_bounds(vector.numel(), self._comm.rank, self._comm.size))
-        there[mine].copy_(vector[mine], non_blocking=True)
-        return there
+        host = host_buffer(vector.shape, vector.dtype, vector.device)
+        shard = slice(*shard_bounds(vector.numel(), self._comm.rank, self._comm.size))
+        host[shard].copy_(vector[shard], non_blocking=True)
+        return host
 
     def _exchange(self, half: torch.Tensor) -> None:
+        """All-reduce a half-precision vector: all-to-all, float32 sum, then ring all-gather."""
         comm, rank, size = self._comm, self._comm.rank, self._comm.size
         bounds = [shard_bounds(half.numel(), owner, size) for owner in range(size)]
-        mine = half[slice(*bounds[rank])]
+        shard = half[slice(*bounds[rank])]
         slices = [tensor_bytes(half[start:stop]) for start, stop in bounds]
-        self._reserve(mine.numel())
-        parts = self._parts[: size * mine.numel()].view(size, mine.numel())
+        self._reserve(shard.numel())
+        parts = self._parts[: size * shard.numel()].view(size, shard.numel())
 
         handles: list[Handle] = []
         for step in range(1, size):
             source, dest = (rank - step) % size, (rank + step) % size
             handles.append(comm.irecv(tensor_bytes(parts[source]), source, _TO_OWNER))
             handles.append(comm.isend(slices[dest], dest, _TO_OWNER))
-        parts[rank].copy_(mine)
+        parts[rank].copy_(shard)
         for handle in handles:
             handle.wait()
 
-        total = self._total[: mine.numel()]
+        total = self._total[: shard.numel()]
         total.copy_(parts[0])
         for part in parts[1:]:
             total.add_(part)
-        mine.copy_(total)
+        shard.copy_(total)
         if self._scatter:
             return
 
         successor, predecessor = (rank + 1) % size, (rank - 1) % size
         for step in range(size - 1):
-            arriving = comm.irecv(slices[(rank - step - 1) % size], predecessor, _ROUND)
-            leaving = comm.isend(slices[(rank - step) % size], successor, _ROUND)
-            arriving.wait()
-            leaving.wait()
+            receive = comm.irecv(slices[(rank - step - 1) % size], predecessor, _ROUND)
+            send = comm.isend(slices[(rank - step) % size], successor, _ROUND)
+            receive.wait()
+            send.wait()
 
     def _reserve(self, slice_numel: int) -> None:
         if self._total.numel() < slice_numel:

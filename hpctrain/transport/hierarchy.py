@@ -1,9 +1,9 @@
-"""The levels of a machine: switches from SLURM, nodes, NUMA domains; and groups of ranks.
+"""The hardware hierarchy of a job (switches, nodes, NUMA domains), and rank groups by level.
 
 SLURM_TOPOLOGY_ADDR names the switches above a node and the node itself ("root.leaf2.node12"), and
-SLURM_TOPOLOGY_ADDR_PATTERN says which is which ("switch.switch.node"). Ranks that mpirun started
-may have inherited the values of the first node, so an address counts only where it is proved: its
-last part is this rank's own node, the ranks of a node agree, and no two nodes share an address.
+SLURM_TOPOLOGY_ADDR_PATTERN gives the kind of each part ("switch.switch.node"). Ranks started by
+mpirun may have inherited the values of the first node, so an address is used only after validation:
+its last part is this rank's node, the ranks of a node agree, and no two nodes share an address.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _ADDRESS, _PATTERN, _NODE = "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN"
 
 @dataclass(frozen=True)
 class Address:
-    """What one rank knows of its place in the network."""
+    """One rank's position in the network, as given by SLURM's environment variables."""
 
     host: str
     """This rank's host name."""
@@ -37,17 +37,12 @@ class Address:
     """SLURM_TOPOLOGY_ADDR_PATTERN."""
 
     @staticmethod
-    def of(host: str, environment: Mapping[str, str]) -> Address:
-        """Local. From this rank's own environment."""
-        return Address(
-            host,
-            environment.get(_NODE, ""),
-            environment.get(_ADDRESS, ""),
-            environment.get(_PATTERN, ""),
-        )
+    def of(host: str, env: Mapping[str, str]) -> Address:
+        """Read the address from this rank's environment variables. Local."""
+        return Address(host, env.get(_NODE, ""), env.get(_ADDRESS, ""), env.get(_PATTERN, ""))
 
     def parts(self) -> tuple[tuple[str, ...], str]:
-        """Local. (switches from the top down, node name); a node name may contain dots.
+        """Return the switch names from the top down and the node name, which may have dots. Local.
 
         Raises:
             ValueError: the two variables do not describe a path that ends at this rank's node.
@@ -58,8 +53,8 @@ class Address:
         names = self.address.split(".", len(kinds) - 1)
         if kinds[-1] != "node" or len(names) != len(kinds):
             raise ValueError(f'{_ADDRESS}="{self.address}" does not fit "{self.pattern}"')
-        own = {self.node, self.node.partition(".")[0], self.host, self.host.partition(".")[0]}
-        if names[-1] not in own - {""}:
+        aliases = {self.node, self.node.partition(".")[0], self.host, self.host.partition(".")[0]}
+        if names[-1] not in aliases - {""}:
             raise ValueError(
                 f'{_ADDRESS}="{self.address}" names another node than {self.host}: inherited from '
                 "the node where the launcher was started"
@@ -69,24 +64,24 @@ class Address:
 
 @dataclass(frozen=True)
 class Switches:
-    """The switches above every rank."""
+    """The network switches above every rank, or the reason why they are unknown."""
 
     above: tuple[tuple[str, ...], ...] | None
-    """Rank -> names from the top switch down, () without switches; None: unknown."""
+    """Each rank's switch names from the top down, () without switches; None if unknown."""
     reason: str
-    """Why they are unknown or absent, "" where there are some."""
+    """Explanation of why switches are unknown or absent; "" if there are some."""
 
 
 def find_switches(addresses: Sequence[Address], topology: Topology) -> Switches:
-    """Local. The switch level, where every rank's address is proved.
+    """Validate the SLURM topology addresses of all ranks, and return their switch paths. Local.
 
     Args:
-        addresses: In rank order.
-        topology: Of the same ranks.
+        addresses: One address per rank, in rank order.
+        topology: The node placement of the same ranks.
     """
     if not any(address.address for address in addresses):
         return Switches(None, f"{_ADDRESS} is not set (no SLURM step, or an old SLURM)")
-    found: list[tuple[str, ...]] = []
+    paths: list[tuple[str, ...]] = []
     nodes: dict[str, int] = {}
     for rank, address in enumerate(addresses):
         try:
@@ -94,7 +89,7 @@ def find_switches(addresses: Sequence[Address], topology: Topology) -> Switches:
         except ValueError as error:
             return Switches(None, f"rank {rank} on {address.host}: {error}")
         first = topology.ranks_on(topology.node_of[rank])[0]
-        if first < rank and found[first] != switches:
+        if first < rank and paths[first] != switches:
             return Switches(None, f"ranks {first} and {rank} share a node and name other switches")
         if nodes.setdefault(name, topology.node_of[rank]) != topology.node_of[rank]:
             return Switches(
@@ -102,40 +97,40 @@ def find_switches(addresses: Sequence[Address], topology: Topology) -> Switches:
                 f'ranks on several nodes have the address of node "{name}": inherited from the '
                 "node where the launcher was started",
             )
-        found.append(switches)
-    reason = "" if any(found) else "SLURM names no switch (no topology plugin is configured)"
-    return Switches(tuple(found), reason)
+        paths.append(switches)
+    reason = "" if any(paths) else "SLURM names no switch (no topology plugin is configured)"
+    return Switches(tuple(paths), reason)
 
 
 def check_groups(groups: Sequence[Sequence[int]], size: int) -> tuple[int, ...]:
-    """Local. Rank -> group number, of groups that a person wrote down.
+    """Convert user-defined lists of ranks to a group number per rank. Local.
 
     Raises:
         UsageError: a group names a rank that does not exist, or a rank is in two or in none.
     """
-    found: dict[int, int] = {}
+    group_of: dict[int, int] = {}
     for number, ranks in enumerate(groups):
         for rank in ranks:
             if not 0 <= rank < size:
                 raise UsageError(
                     f"group {number} names rank {rank}; this run has ranks 0 to {size - 1}"
                 )
-            if rank in found:
+            if rank in group_of:
                 raise UsageError(
-                    f"rank {rank} is in group {found[rank]} and in group {number}; groups must not "
-                    "overlap"
+                    f"rank {rank} is in group {group_of[rank]} and in group {number}; groups must "
+                    "not overlap"
                 )
-            found[rank] = number
-    missing = [rank for rank in range(size) if rank not in found]
+            group_of[rank] = number
+    missing = [rank for rank in range(size) if rank not in group_of]
     if missing:
         raise UsageError(
             f"no group has rank(s) {', '.join(map(str, missing))}; every rank needs one"
         )
-    return tuple(found[rank] for rank in range(size))
+    return tuple(group_of[rank] for rank in range(size))
 
 
 def require_valid_groups(groups: str | Sequence[Sequence[int]]) -> None:
-    """Refuse a `topology.groups` that fits no machine. Local.
+    """Check that a `topology.groups` value could be valid on some machine. Local.
 
     Raises:
         UsageError: there is no such rule, or the lists do not hold the ranks from 0 on once each.
@@ -148,31 +143,36 @@ def require_valid_groups(groups: str | Sequence[Sequence[int]]) -> None:
 
 @dataclass(frozen=True)
 class Levels:
-    """Switches above the nodes, nodes, and NUMA domains below them, of the same ranks."""
+    """The switches, nodes and NUMA domains on which the ranks of a job run."""
 
     topology: Topology
     switches: Switches
     domains: tuple[int | None, ...]
-    """Rank -> the NUMA domain of its node that it is bound to; None: not bound to one."""
+    """The NUMA domain that each rank is bound to, or None if it is not bound to one."""
 
     @staticmethod
     def of(comm: Communicator, environment: Mapping[str, str]) -> Levels:
-        """Collective. From what every rank's environment and kernel say; equal on all ranks."""
+        """Build the hierarchy from every rank's environment and CPU affinity. Collective.
+
+        The result is identical on all ranks.
+        """
         topology = comm.topology
         address = Address.of(topology.hosts[comm.rank], environment)
-        said = comm.allgather_json({"address": asdict(address), "domain": own_domain()})
-        switches = find_switches([Address(**rank["address"]) for rank in said], topology)
-        return Levels(topology, switches, tuple(rank["domain"] for rank in said))
+        gathered = comm.allgather_json({"address": asdict(address), "domain": own_domain()})
+        switches = find_switches([Address(**entry["address"]) for entry in gathered], topology)
+        return Levels(topology, switches, tuple(entry["domain"] for entry in gathered))
 
     @staticmethod
     def of_nodes(nodes: int, ranks_per_node: int) -> Levels:
-        """Return the levels of a job that has not started: no switches or domains known. Local."""
+        """Build the hierarchy of a job that has not started, without switches or domains. Local."""
         size = nodes * ranks_per_node
         topology = Topology.from_labels([rank // ranks_per_node for rank in range(size)])
         return Levels(topology, Switches(None, "the job has not started"), (None,) * size)
 
     def scope(self, scope: str, groups: str | Sequence[Sequence[int]]) -> tuple[int, ...]:
-        """Return each rank's group number in a scope, given `topology.groups`. Local.
+        """Return each rank's group number in a scope such as "rank", "node" or "group". Local.
+
+        The scope "group" is defined by `groups`, the value of `topology.groups`.
 
         Raises:
             UsageError: the groups do not fit the ranks, or the level is unknown.
@@ -186,14 +186,16 @@ class Levels:
         return check_groups(groups, self.topology.size)
 
     def groups(self, rule: str) -> tuple[int, ...]:
-        """Local. Rank -> group number, numbered by first appearance.
+        """Group the ranks by a hardware level or a size, and return each rank's group number.
+
+        Groups are numbered by first appearance. Local.
 
         Args:
-            rule: "node", "numa", "switch" (the one next to the node), "world", "size:N" or
-                "nodes:N": N consecutive ranks or nodes each, the last group takes the rest.
+            rule: "node", "numa", "switch" (the leaf switch), "world", "size:N" or "nodes:N". The
+                last two group N consecutive ranks or nodes, and the last group takes the rest.
 
         Raises:
-            UsageError: no such rule, or the level is unknown.
+            UsageError: There is no such rule, or that level of the hierarchy is unknown.
         """
         topology = self.topology
         if rule == "node":
@@ -203,15 +205,17 @@ class Levels:
         if rule == "numa":
             return numa_ranks(self.domains, topology)
         if rule == "switch":
-            above = self.switches.above
-            if above is None or not all(above):
-                why = self.switches.reason or "not every node has a switch"
-                raise UsageError(f'groups by "switch": {why}; use node, nodes:N, world or size:N')
-            return numbered(above)
-        word, _, number = rule.partition(":")
-        of_rank = {"size": range(topology.size), "nodes": topology.node_of}.get(word)
-        if of_rank is not None and re.fullmatch(r"0*[1-9]\d{0,8}", number):
-            return tuple(place // int(number) for place in of_rank)
+            paths = self.switches.above
+            if paths is None or not all(paths):
+                reason = self.switches.reason or "not every node has a switch"
+                raise UsageError(
+                    f'groups by "switch": {reason}; use node, nodes:N, world or size:N'
+                )
+            return numbered(paths)
+        unit, _, number = rule.partition(":")
+        indices = {"size": range(topology.size), "nodes": topology.node_of}.get(unit)
+        if indices is not None and re.fullmatch(r"0*[1-9]\d{0,8}", number):
+            return tuple(index // int(number) for index in indices)
         raise UsageError(
             f'groups by "{rule}": choose node, numa, switch, world, size:N (N ranks each) or '
             "nodes:N (N nodes each)"

@@ -1,13 +1,13 @@
-"""Dense gradient sums by Horovod, one bucket a tensor, Horovod's own fusion off.
+"""Dense gradient all-reduce with Horovod: one tensor per bucket, with tensor fusion disabled.
 
-Horovod's background thread agrees over ranks which buckets are ready and calls MPI_Allreduce, on
-its own duplicate of the world communicator: the algorithm that `mpi.start()` chose runs here too.
-With fusion, equal inputs gave several bit patterns at 3 ranks.
+Horovod's background thread negotiates which buckets are ready on all ranks, and calls MPI_Allreduce
+on its own duplicate of the world communicator, so the algorithm selected by `mpi.start()` applies
+here too. With fusion, equal inputs gave several bit patterns at 3 ranks.
 
-A process has one Horovod, which all of its reducers share. A sum over some of the ranks runs in a
-process set, and each set negotiates its own tensors, so sets may make different numbers of sums.
-All ranks must register the sets together (`add_process_sets`). A reducer that finds Horovod not
-running starts it on its own ranks alone, because the other ranks may never call hpctrain.
+All reducers of a process share one Horovod runtime. An all-reduce over a subset of the ranks runs
+in a process set. Each set negotiates its own tensors, so sets may run different numbers of
+all-reduces. All ranks must register the sets together (`add_process_sets`). A reducer that finds
+Horovod not running starts it on its own ranks only, because the others may never call hpctrain.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import torch
 from hpctrain.errors import BackendError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import timed
-from hpctrain.transport.half_allreduce import BucketOrder, WireDtype
+from hpctrain.transport.half_allreduce import BucketOrder, WireDtype, cast_bucket
 from hpctrain.transport.io_activity import in_background
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.openmpi_tuning import loaded_library
@@ -34,42 +34,42 @@ from hpctrain.transport.openmpi_tuning import loaded_library
 _FUSION = "HOROVOD_FUSION_THRESHOLD"
 _CYCLE = "HOROVOD_CYCLE_TIME"
 _CYCLE_MS = "0.1"
-"""How often Horovod looks for gradients on one node; its own 1 ms is longer than a small step."""
+"""Horovod's polling interval on a single node; its default of 1 ms exceeds a small step."""
 _POLL_S = 5e-5
 _CPU = torch.device("cpu")
 
 
 class _Running:
-    """The Horovod of this process. Ranks are numbered as the launcher numbers them."""
+    """Process-wide state of the Horovod runtime. Ranks are world ranks."""
 
     ranks: tuple[int, ...] = ()
     """The ranks on which hpctrain started it; empty if hpctrain did not."""
     sets: ClassVar[dict[tuple[int, ...], Any]] = {}
-    """The process sets that were registered, by their ranks."""
+    """The registered process sets, keyed by their ranks."""
     takes_sets = False
-    """Whether sets can be added while it runs; such a Horovod cannot be restarted."""
+    """True if process sets can be added at run time; such a Horovod cannot be restarted."""
     open_reducers = 0
     next_number = 0
-    """Goes into the names of the next reducer's tensors: Horovod knows a tensor by its name."""
+    """Prefix of the next reducer's tensor names, since Horovod identifies a tensor by its name."""
 
 
 class HorovodReducer:
-    """A `DenseReducer` over Horovod; Horovod is loaded and started here, not before. Collective.
+    """Gradient bucket all-reduce with Horovod, which it loads and starts. Collective.
 
-    With wire_dtype = "bfloat16", which Horovod lacks, buckets travel as bytes over MPI and Horovod
-    is not started.
+    Implements `DenseReducer`. Horovod lacks bfloat16, so with that wire dtype the buckets are sent
+    as bytes over MPI and Horovod is not started.
 
     Args:
-        comm: The ranks that take part: a process set, or all ranks of this Horovod.
-        names: One name per bucket; Horovod's stall messages show them.
+        comm: The participating ranks: a process set, or all ranks of this Horovod.
+        names: One name per bucket, shown in Horovod's stall messages.
         wire_dtype: "native", "float16" (rounded before the sum; Horovod adds in float32 and rounds
             at each step of the ring) or "bfloat16".
-        stall_check_s: Horovod warns after so many seconds of waiting for a rank; None: never.
-        device: Where the buckets live.
+        stall_check_s: Horovod warns after waiting this long for a rank; None disables it.
+        device: The device of the buckets.
 
     Raises:
-        BackendError: Horovod is not installed, does not fit, was built without CUDA and gets
-            buckets on a GPU, or runs already and has no process set of these ranks.
+        BackendError: Horovod is missing or incompatible, was built without CUDA and gets GPU
+            buckets, or is already running without a process set of these ranks.
     """
 
     name = "horovod"
@@ -98,15 +98,14 @@ class HorovodReducer:
         self._started: list[tuple[int, torch.Tensor, torch.Tensor]] = []
         self._hvd = _load()
         if not _takes(self._hvd, device):
-            # It would accept them, and its thread would die on the first one: a run that hangs.
+            # Horovod would accept GPU tensors, its thread would die, and the run would hang.
             raise BackendError(
                 "this Horovod was built without CUDA and the gradients are on a GPU; build one "
                 "where the CUDA toolkit is loaded (`hpctrain horovod`), or set "
                 'exchange.dense_backend = "auto", which takes NCCL or MPI'
             )
-        launched, numbers = zip(
-            *comm.allgather_json((_world().rank, _Running.next_number)), strict=True
-        )
+        gathered = comm.allgather_json((_world().rank, _Running.next_number))
+        launched, numbers = zip(*gathered, strict=True)
         ranks = tuple(sorted(launched))
         self._number = max(numbers)
         _Running.next_number = self._number + 1
@@ -129,7 +128,7 @@ class HorovodReducer:
 
     @property
     def current(self) -> int:
-        """The bucket that is being waited for, -1 when none."""
+        """Index of the bucket whose all-reduce is being waited for, or -1."""
         return self._current if self._bytes is None else self._bytes.current
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
@@ -137,7 +136,7 @@ class HorovodReducer:
             self._bytes.start(index, bucket)
             return
         self._order.check(index, bucket)
-        wire = self._rounded(index, bucket) if self._half else bucket
+        wire = cast_bucket(self._wires, index, bucket, torch.float16) if self._half else bucket
         name = f"{self._number}.{index}:{self._order.names[index]}"
         handle = self._hvd.allreduce_async_(
             wire, name=name, op=self._hvd.Sum, process_set=self._set
@@ -176,30 +175,24 @@ class HorovodReducer:
             if not _Running.sets:
                 _shut_down_if_unused(self._hvd)
 
-    def _rounded(self, index: int, bucket: torch.Tensor) -> torch.Tensor:
-        wire = self._wires.get(index)
-        if wire is None or wire.shape != bucket.shape or wire.device != bucket.device:
-            wire = self._wires[index] = torch.empty_like(bucket, dtype=torch.float16)
-        return wire.copy_(bucket)
-
 
 def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check_s: float) -> None:
-    """Register a process set for each group of two or more ranks. Collective.
+    """Register a Horovod process set for each group of two or more ranks. Collective.
 
     Starts Horovod if necessary, and does nothing if no such group is smaller than `comm`.
 
     Args:
-        comm: All ranks, also those that are alone in their group.
-        labels: One per rank; ranks with equal labels are a group.
-        stall_check_s: As of `HorovodReducer`.
+        comm: All ranks, including those that are alone in their group.
+        labels: One per rank; ranks with equal labels form a group.
+        stall_check_s: Horovod warns after waiting this long for a rank.
 
     Raises:
-        BackendError: Horovod cannot be loaded, or runs already and takes no further sets.
+        BackendError: Horovod cannot be loaded, or is running and accepts no further sets.
     """
     groups: dict[Hashable, list[int]] = {}
     for label, rank in zip(labels, comm.allgather_json(_world().rank), strict=True):
         groups.setdefault(label, []).append(rank)
-    everyone = tuple(sorted(rank for group in groups.values() for rank in group))
+    all_ranks = tuple(sorted(rank for group in groups.values() for rank in group))
     sets = [tuple(sorted(group)) for group in groups.values() if 1 < len(group) < comm.size]
     if not sets:
         return
@@ -207,15 +200,15 @@ def add_process_sets(comm: Communicator, labels: Sequence[Hashable], stall_check
     if any(ranks not in _Running.sets for ranks in sets):
         _shut_down_if_unused(hvd)
     if not hvd.is_initialized():
-        _start(hvd, everyone, sets, stall_check_s)
+        _start(hvd, all_ranks, sets, stall_check_s)
     missing = [ranks for ranks in sets if ranks not in _Running.sets]
-    if missing and not (_Running.ranks == everyone and _Running.takes_sets):
+    if missing and not (_Running.ranks == all_ranks and _Running.takes_sets):
         raise BackendError(
             "Horovod was started earlier in this process and takes no further process sets; close "
             'what uses it first, or set exchange.dense_backend = "mpi"'
         )
     for ranks in missing:
-        _Running.sets[ranks] = hvd.add_process_set([everyone.index(rank) for rank in ranks])
+        _Running.sets[ranks] = hvd.add_process_set([all_ranks.index(rank) for rank in ranks])
 
 
 def _start(
@@ -226,29 +219,29 @@ def _start(
 ) -> None:
     """Start Horovod on these ranks, with these process sets. Collective over `ranks`."""
     world = _world()
-    whole = len(ranks) == world.size
+    is_world = len(ranks) == world.size
     os.environ.setdefault(_FUSION, "0")
     os.environ["HOROVOD_STALL_CHECK_DISABLE"] = "1" if stall_check_s is None else "0"
     if stall_check_s is not None:
         os.environ["HOROVOD_STALL_CHECK_TIME_SECONDS"] = str(max(1, round(stall_check_s)))
     os.environ["HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"] = "0"  # the watchdog ends a run that hangs
-    if whole and world.topology.n_nodes == 1:  # each look is an all-reduce, too dear for a network
+    if is_world and world.topology.n_nodes == 1:  # a poll is an all-reduce: costly across nodes
         os.environ.setdefault(_CYCLE, _CYCLE_MS)
-    # Looking for new sets adds a collective to every cycle, so only a Horovod that cannot be
+    # Polling for new sets adds a collective to every cycle, so only a Horovod that cannot be
     # restarted with other sets does it.
     _Running.takes_sets = _CYCLE in os.environ
     if _Running.takes_sets:
         os.environ["HOROVOD_DYNAMIC_PROCESS_SETS"] = "1"
-    made = {group: hvd.ProcessSet([ranks.index(rank) for rank in group]) for group in sets}
+    created = {group: hvd.ProcessSet([ranks.index(rank) for rank in group]) for group in sets}
     with in_background():  # without `comm`, a restart keeps the ranks of the last start
-        hvd.init(comm=list(ranks), process_sets=list(made.values()))
+        hvd.init(comm=list(ranks), process_sets=list(created.values()))
     _Running.ranks = ranks
     _Running.sets.clear()
-    _Running.sets.update(made)
+    _Running.sets.update(created)
 
 
 def _shut_down_if_unused(hvd: ModuleType) -> None:
-    """End a Horovod that hpctrain started and no reducer uses. Collective over its ranks.
+    """Shut Horovod down if hpctrain started it and no reducer uses it. Collective over its ranks.
 
     With a cycle time and a fusion threshold given, Horovod crashes when it is started again, so it
     then runs until the process ends.
@@ -275,18 +268,19 @@ def _world() -> Communicator:
 
 
 def fits(comm: Communicator, device: torch.device, wire_dtype: WireDtype) -> tuple[bool, str]:
-    """Whether "auto" may choose Horovod: it is there, and these are all ranks. Local.
+    """Return whether Horovod can be selected automatically for these ranks and gradients. Local.
 
-    Loads Horovod where everything else fits, and does not start it.
+    It must be installed, and `comm` must contain all ranks. Horovod is imported if everything else
+    fits, but is not started.
 
     Returns:
-        The answer, and why not where an installed Horovod cannot be loaded; else "".
+        The answer, and the reason if an installed Horovod cannot be loaded, else "".
     """
     world = _world()
-    whole = (comm.rank, comm.size) == (world.rank, world.size)
-    whole &= len(_Running.ranks) in (0, world.size)
+    is_world = (comm.rank, comm.size) == (world.rank, world.size)
+    is_world &= len(_Running.ranks) in (0, world.size)
     installed = importlib.util.find_spec("horovod") is not None
-    if not (installed and whole and comm.any_thread) or wire_dtype == "bfloat16":
+    if not (installed and is_world and comm.any_thread) or wire_dtype == "bfloat16":
         return False, ""
     try:
         return _takes(_load(), device), ""
@@ -295,7 +289,7 @@ def fits(comm: Communicator, device: torch.device, wire_dtype: WireDtype) -> tup
 
 
 def features() -> dict[str, str | bool | list[str] | None]:
-    """What the installed Horovod was built with. Local; loads Horovod and does not start it.
+    """Return the version and build options of the installed Horovod, without starting it. Local.
 
     `dtypes` are the tensor types of its all-reduce, `mpi_library` the libmpi that it brought into
     this process.
@@ -305,7 +299,7 @@ def features() -> dict[str, str | bool | list[str] | None]:
     """
     hvd = _load()
     names = dir(hvd.mpi_ops.mpi_lib)
-    found = (re.fullmatch(r"horovod_torch_allreduce_async_torch_(\w+)Tensor", n) for n in names)
+    matches = (re.fullmatch(r"horovod_torch_allreduce_async_torch_(\w+)Tensor", n) for n in names)
     library = loaded_library()
     return {
         "version": importlib.metadata.version("horovod"),
@@ -313,13 +307,13 @@ def features() -> dict[str, str | bool | list[str] | None]:
         "nccl": bool(hvd.nccl_built()),
         "cuda": bool(hvd.cuda_built() or hvd.rocm_built()),
         "gloo": bool(hvd.gloo_built()),
-        "dtypes": sorted(match[1].lower() for match in found if match and "_" not in match[1]),
+        "dtypes": sorted(match[1].lower() for match in matches if match and "_" not in match[1]),
         "mpi_library": None if library is None else str(library),
     }
 
 
 def _takes(hvd: ModuleType, device: torch.device) -> bool:
-    """Whether this build sums tensors of a device."""
+    """Return whether this Horovod build can all-reduce tensors on `device`."""
     return device.type == "cpu" or bool(hvd.cuda_built() or hvd.rocm_built())
 
 

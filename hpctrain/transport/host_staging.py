@@ -1,9 +1,9 @@
-"""The way of a bucket to host memory and back: nothing on the CPU, pinned copies for CUDA.
+"""Stage GPU gradient buckets in pinned host memory for an all-reduce on the CPU.
 
-CUDA: on a stream of its own, after the work that produced the bucket, values are rounded to the
-wire's precision if it has one and copied to pinned memory; an event says when the copy is complete.
-After the sum the copy back runs on the same stream, and the caller's stream waits for it, so no
-host thread blocks the GPU's queue.
+A side stream waits for the work that produced the bucket, casts it to the wire dtype if there is
+one, and copies it to pinned memory; an event marks the end of the copy. After the all-reduce, the
+copy back runs on the same stream and the caller's stream waits for it, so no host thread blocks the
+GPU's queue. CPU buckets are used as they are.
 """
 
 from __future__ import annotations
@@ -17,22 +17,20 @@ from hpctrain.transport.pinned_memory import host_buffer
 
 
 class Staged(Protocol):
-    """One bucket on its way."""
+    """A gradient bucket that is available in host memory for an all-reduce."""
 
-    def sum_with(self, bucket_sum: BucketSum) -> None:
-        """Sum the host side over ranks; blocks; may run in another thread. Collective."""
-        ...
+    def sum_with(self, allreduce: BucketSum) -> None:
+        """All-reduce the host copy of the bucket. Blocks; may run in another thread. Collective."""
 
     def arrive(self) -> None:
-        """Make the bucket usable for the caller's stream. Local, by the caller's thread."""
-        ...
+        """Make the calling thread's stream wait until the result is back in the bucket. Local."""
 
 
 class Staging:
-    """Makes `Staged` buckets and keeps their buffers between steps.
+    """Copies gradient buckets to host memory, reusing its pinned buffers between steps.
 
     Args:
-        wire_dtype: What travels; CUDA buckets are rounded on the GPU before the copy.
+        wire_dtype: The dtype that is sent. CUDA buckets are cast on the GPU before the copy.
     """
 
     def __init__(self, wire_dtype: WireDtype) -> None:
@@ -41,7 +39,7 @@ class Staging:
         self._stream: torch.cuda.Stream | None = None
 
     def leave(self, index: int, bucket: torch.Tensor) -> Staged:
-        """Begin the way to the host. Local, by the thread whose stream made the bucket."""
+        """Start copying a bucket to the host. Call it in the thread that produced it. Local."""
         if bucket.device.type == "cpu":
             return _OnHost(bucket)
         if self._stream is None:
@@ -58,17 +56,21 @@ class Staging:
 
 
 class _OnHost:
+    """A `StagedBucket` that is already in host memory and needs no copies."""
+
     def __init__(self, bucket: torch.Tensor) -> None:
         self._bucket = bucket
 
-    def sum_with(self, bucket_sum: BucketSum) -> None:
-        bucket_sum.run(self._bucket)
+    def sum_with(self, allreduce: BucketSum) -> None:
+        allreduce.run(self._bucket)
 
     def arrive(self) -> None:
         pass
 
 
 class _FromCuda:
+    """A `StagedBucket` that is copied between the GPU and pinned memory on a side stream."""
+
     def __init__(
         self,
         bucket: torch.Tensor,
@@ -88,11 +90,11 @@ class _FromCuda:
         # The allocator must not hand the bucket's memory out while the side stream reads it.
         bucket.record_stream(stream)
 
-    def sum_with(self, bucket_sum: BucketSum) -> None:
-        # A thread begins with GPU 0, and leaving the stream's block would open a context there.
+    def sum_with(self, allreduce: BucketSum) -> None:
+        # A new thread defaults to GPU 0, where leaving the stream block would create a context.
         torch.cuda.set_device(self._bucket.device)
         self._copied.synchronize()
-        bucket_sum.run(self._on_host)
+        allreduce.run(self._on_host)
         with torch.cuda.stream(self._stream):
             if self._rounded is None:
                 self._bucket.copy_(self._on_host, non_blocking=True)

@@ -1,4 +1,4 @@
-"""Whether a process gets on with something: a hung file system lets it do nothing at all."""
+"""Detect from /proc whether a process is reading or computing, or hangs on a file system."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from typing import NamedTuple
 _PAGES = 16
 _COMPUTED_S, _SHARE = 0.005, 0.001
 _TURNS, _TURNS_PER_S = 5, 1.0
-"""So many new pages are work, and so long on a processor and such a share of the time, and so many
-turns there. The threads that hpctrain has beside a hung one take at most half of that."""
+"""Thresholds above which new pages, CPU time, CPU share and scheduler time slices count as
+activity. hpctrain's background threads use at most half of this while the main thread hangs.
+"""
 
 
 _BACKGROUND: set[str] = set()
-"""Threads that are never idle, whatever the process does."""
+"""IDs of threads that are always busy, whatever the process does."""
 
 
 @contextmanager
 def in_background() -> Iterator[None]:
-    """Local. Threads that start in this block say nothing of the process: Horovod's own spins."""
+    """Exclude threads started in this block from activity detection, as Horovod's spins. Local."""
     tasks = Path("/proc/self/task")
     before = set(os.listdir(tasks)) if tasks.is_dir() else set()
     yield
@@ -32,27 +33,27 @@ def in_background() -> Iterator[None]:
 
 
 class _Counters(NamedTuple):
-    """Of a process and of all that it started."""
+    """I/O, memory and CPU counters of a process and all its descendants."""
 
     read: int = 0
-    """Bytes, from files and pipes; those of a socket only where it is read like a file."""
+    """Bytes read from files and pipes, and from sockets that are read like files."""
     pages: int = 0
-    """In memory: they grow inside a long read, and where a mapped file is read."""
+    """Resident pages, which grow during a long read and when a mapped file is read."""
     computed_s: float = 0.0
     turns: int = 0
-    """On a processor: at least one for each answer of a file system or a network."""
+    """Scheduler time slices: at least one for each reply of a file system or the network."""
 
 
 class Activity:
-    """Looks at what this process and those that it started have read and computed. Local."""
+    """Detects whether this process or its descendants are reading or computing. Local."""
 
     def __init__(self) -> None:
         self._before, self._at_s = _counters(), time.monotonic()
 
     def seen(self) -> bool:
-        """Whether there was any since the last call, the calling thread's own left out.
+        """Return whether the process read or computed since the last call, ignoring this thread.
 
-        True where the system does not tell: nobody is then taken for dead.
+        Returns True if the system provides no counters, so that no live process is taken for hung.
         """
         now, now_s = _counters(), time.monotonic()
         before, since_s = self._before, now_s - self._at_s
@@ -74,23 +75,28 @@ def _counters() -> _Counters | None:
         return None
 
 
-def _of(process: int) -> _Counters:
-    """Linux counts for each thread. The first one is there as long as its process."""
-    folder, own = Path(f"/proc/{process}"), str(threading.get_native_id())
-    read = computed_ns = turns = 0
+def _of(pid: int) -> _Counters:
+    """Sum the /proc counters over a process's threads and, recursively, its children.
+
+    Linux counts per thread. Only the main thread is sure to exist as long as the process.
+    """
+    folder, caller = Path(f"/proc/{pid}"), str(threading.get_native_id())
+    read = cpu_ns = timeslices = 0
     pages = int((folder / "statm").read_text().split()[1])
     children: list[str] = []
     for thread in (folder / "task").iterdir():
-        first = thread.name == folder.name
-        with suppress(*() if first else (FileNotFoundError, ProcessLookupError)):  # it has ended
+        is_main = thread.name == folder.name
+        with suppress(
+            *() if is_main else (FileNotFoundError, ProcessLookupError)
+        ):  # it may have ended
             children += (thread / "children").read_text().split()
-            if thread.name != own and thread.name not in _BACKGROUND:
+            if thread.name != caller and thread.name not in _BACKGROUND:
                 read += int((thread / "io").read_text().split()[1])
-                on_processor = (thread / "schedstat").read_text().split()
-                computed_ns += int(on_processor[0])
-                turns += int(on_processor[2])
-    found = [_Counters(read, pages, computed_ns / 1e9, turns)]
+                schedstat = (thread / "schedstat").read_text().split()
+                cpu_ns += int(schedstat[0])
+                timeslices += int(schedstat[2])
+    counters = [_Counters(read, pages, cpu_ns / 1e9, timeslices)]
     for child in children:
         with suppress(OSError):
-            found.append(_of(int(child)))
-    return _Counters(*map(sum, zip(*found, strict=True)))
+            counters.append(_of(int(child)))
+    return _Counters(*map(sum, zip(*counters, strict=True)))

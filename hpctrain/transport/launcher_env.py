@@ -1,6 +1,7 @@
-"""What the launcher says before MPI is loaded: rank, size, and whether it fits the MPI library.
+"""Read rank and world size from the launcher's environment variables, before MPI is loaded.
 
-Reads the environment only. The table below is the one place where launchers' variables are named.
+Also checks that the launcher matches the MPI library. The table below is the only place that names
+the launchers' variables.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ Family = Literal["openmpi", "pals", "mpich", "pmix", "slurm", "none"]
 
 @dataclass(frozen=True)
 class _Variables:
+    """Names of the environment variables in which one launcher passes rank and world size."""
+
     family: Family
     title: str
     rank: str
@@ -42,56 +45,56 @@ _TABLE = (
 _LOCAL_RANKS = ("MPI_LOCALRANKID", "PMI_LOCAL_RANK", "SLURM_LOCALID", "FLUX_TASK_LOCAL_ID")
 _BATCH = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "COBALT_JOBID", "JOB_ID")
 _STARTS = ("PMIX_NAMESPACE", "PALS_APID", "FLUX_JOB_ID")
-"""Names that launchers give to one start, the same on all ranks."""
+"""Variables in which launchers identify one launch, with the same value on all ranks."""
 
 RUN_ID = "TORCHELASTIC_RUN_ID"
-"""By it torch, and what stands on it, tells that a launcher has set RANK and its like."""
+"""The variable by which torch and libraries on top of it detect that a launcher set RANK etc."""
 BY_HPCTRAIN = "hpctrain-"
-"""Begins the value that `hpctrain run --ddp` gives it."""
+"""Prefix of the TORCHELASTIC_RUN_ID that `hpctrain run --ddp` sets."""
 
 
 @dataclass(frozen=True)
 class Launch:
-    """This process as its launcher sees it; one process of one where there is no launcher."""
+    """Rank and world size of this process according to its launcher; rank 0 of 1 without one."""
 
     family: Family
     rank: int
     size: int | None
-    """None: the launcher does not say (PMIx)."""
+    """World size, or None if the launcher does not provide it (PMIx)."""
     local_rank: int | None
     under_batch: bool
-    """Whether a batch scheduler started the job."""
+    """True if a batch scheduler started the job."""
     title: str = "no launcher"
     start: str = ""
-    """Unlike that of any other start at the time; "": the launcher has no name for it."""
+    """Identifier that is unique among concurrent launches, or "" if the launcher has none."""
 
 
 def launch_from_environment(environ: Mapping[str, str] | None = None) -> Launch:
-    """Read the launcher's variables. Local; never loads MPI."""
+    """Detect the launcher, rank and world size from the environment, without loading MPI. Local."""
     env = os.environ if environ is None else environ
-    under_batch = any(name in env for name in _BATCH)
+    in_job = any(name in env for name in _BATCH)
     for row in _TABLE:
         rank, size = _number(env, row.rank), _number(env, row.size)
         if rank is None or (row.size and size is None):
             continue
         local_ranks = (_number(env, name) for name in (row.local_rank, *_LOCAL_RANKS))
-        local_rank = next((found for found in local_ranks if found is not None), None)
+        local_rank = next((value for value in local_ranks if value is not None), None)
         title = row.title
         if (_number(env, "SLURM_PROCID"), _number(env, "SLURM_STEP_NUM_TASKS")) == (rank, size):
             title = "srun"  # whose PMI plugins set the variables of MPICH and PALS
         elif "FLUX_TASK_RANK" in env:
             title = "flux run"
-        start = next((env[name] for name in _STARTS if name in env), "")
-        if title == "srun" and not start:
-            start = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
-        return Launch(row.family, rank, size, local_rank, under_batch, title, start)
-    return Launch("none", 0, 1, 0, under_batch)
+        launch_id = next((env[name] for name in _STARTS if name in env), "")
+        if title == "srun" and not launch_id:
+            launch_id = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
+        return Launch(row.family, rank, size, local_rank, in_job, title, launch_id)
+    return Launch("none", 0, 1, 0, in_job)
 
 
 def torch_launcher(
     environ: Mapping[str, str] | None = None,
 ) -> Literal["hpctrain run --ddp", "torchrun"] | None:
-    """Who set RANK, MASTER_ADDR and their like for torch.distributed; None: no launcher. Local.
+    """Return the launcher that set RANK and MASTER_ADDR for torch.distributed, or None. Local.
 
     `accelerate launch` calls torchrun where there are several GPUs, and counts as that.
     """
@@ -102,17 +105,17 @@ def torch_launcher(
 
 
 def check_launch(launch: Launch, mpi_size: int, library: str) -> None:
-    """Refuse N single-rank jobs where one job of N ranks was meant. Local.
+    """Check that MPI sees more than one rank if the launcher started several processes. Local.
 
-    Without this check N trainers would each believe to be rank 0 and overwrite one run folder.
+    Without this check, N trainers would each act as rank 0 and overwrite one run directory.
 
     Args:
-        launch: What the launcher says.
-        mpi_size: What MPI says.
-        library: The MPI library's own version text.
+        launch: Rank and world size according to the launcher.
+        mpi_size: The world size according to MPI.
+        library: The MPI library's version string.
 
     Raises:
-        BackendError: the launcher started several processes and MPI sees one.
+        BackendError: The launcher started several processes and MPI sees one.
     """
     if mpi_size != 1 or launch.size is None or launch.size == 1:
         return
@@ -128,6 +131,7 @@ def check_launch(launch: Launch, mpi_size: int, library: str) -> None:
 
 
 def _remedy(family: Family) -> str:
+    """Return advice on making the MPI library match a launcher of this family."""
     if family == "openmpi":
         return (
             "use an mpi4py that loads Open MPI (libmpi.so.40; set MPI4PY_MPIABI=openmpi, or its "

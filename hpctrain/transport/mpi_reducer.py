@@ -1,17 +1,17 @@
-"""Dense gradient sums by background threads that call MPI while backward computes.
+"""Dense gradient all-reduce by background threads that call MPI during the backward pass.
 
-Two threads, each on a communicator of its own, take turns: buckets 0, 2, 4, ... and 1, 3, 5, ...
-Each takes its buckets in the order in which they start, so every rank makes the same calls in the
-same order on each communicator. While one bucket waits for the slowest rank of a ring step, the
-other uses the link. mpi4py releases Python's lock inside MPI. The last bucket is complete when
-backward ends, and has nothing to hide behind: the thread that waits for the sums adds it itself.
+Two worker threads, each with its own communicator, alternate: one reduces buckets 0, 2, 4, ... and
+the other 1, 3, 5, ... Each takes its buckets in start order, so every rank makes the same calls in
+the same order on each communicator. While one bucket waits for the slowest rank of a ring step, the
+other uses the link. mpi4py releases the GIL inside MPI. The last bucket is ready only when the
+backward pass ends and has nothing to overlap with, so the calling thread reduces it.
 """
 
 from __future__ import annotations
 
 import queue
-import threading
 from collections.abc import Sequence
+from threading import Condition, Thread
 
 import torch
 
@@ -24,16 +24,17 @@ _LANES = 2
 
 
 class MpiReducer:
-    """A `DenseReducer` over a `Communicator` that several threads may use. Collective.
+    """Gradient bucket all-reduce over MPI, overlapped with backward by worker threads.
 
-    Without MPI_THREAD_MULTIPLE the sums run in `finish`, without overlap; `algorithm` says so.
+    Implements `DenseReducer`; creating one is collective. Without MPI_THREAD_MULTIPLE, all buckets
+    are reduced in `finish` without overlap, which `algorithm` then states.
 
     Args:
-        comm: The ranks that take part; the reducer works on duplicates.
-        names: One name per bucket, for messages.
-        wire_dtype: "native" (float32 or float64 buckets, MPI_Allreduce), or the half precision in
-            which values travel as bytes (`half_sum.py`).
-        scatter: As of `BucketSum`.
+        comm: The participating ranks; the reducer works on duplicates.
+        names: One name per bucket, for error messages.
+        wire_dtype: "native" (MPI_Allreduce of float32 or float64 buckets), or the half precision in
+            which values are sent as bytes (see `half_allreduce.py`).
+        scatter: Reduce-scatter instead of all-reduce, leaving each rank only its shard.
     """
 
     name = "mpi"
@@ -51,23 +52,23 @@ class MpiReducer:
         self._order = BucketOrder(names)
         self._staging = Staging(wire_dtype)
         self._pending: list[Staged] = []
-        self._progress = threading.Condition()
+        self._progress = Condition()
         self._own = _Lane(comm, wire_dtype, scatter, self._progress)
-        """For the calling thread."""
+        """The worker that runs in the calling thread."""
         count = min(_LANES, len(names) - 1) if comm.any_thread else 0
         self._lanes = [_Lane(comm, wire_dtype, scatter, self._progress) for _ in range(count)]
         self._rest: list[tuple[int, Staged]] = []
-        """Buckets for the calling thread."""
-        for lane in self._lanes:
-            lane.start()
+        """Buckets that the calling thread reduces in `finish`."""
+        for worker in self._lanes:
+            worker.start()
         if not comm.any_thread:
             self.algorithm += ", no overlap (needs MPI_THREAD_MULTIPLE)"
 
     @property
     def current(self) -> int:
-        """The first bucket that is being summed, -1 when none."""
-        lanes = [self._own, *self._lanes]
-        return min((lane.current for lane in lanes if lane.current >= 0), default=-1)
+        """Index of the first bucket that is being all-reduced, or -1."""
+        workers = [self._own, *self._lanes]
+        return min((worker.current for worker in workers if worker.current >= 0), default=-1)
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
         self._order.check(index, bucket)
@@ -84,71 +85,70 @@ class MpiReducer:
                 self._own.run(*task)
             with self._progress:
                 self._progress.wait_for(self._is_settled)
-        for lane in self._lanes:
-            if lane.error is not None:
-                raise lane.error
+        for worker in self._lanes:
+            if worker.error is not None:
+                raise worker.error
         for staged in self._pending:
             staged.arrive()
         self._pending.clear()
         self._rest.clear()
         self._order.restart()
-        for lane in (self._own, *self._lanes):
-            lane.n_done = 0
-            self._collect_bytes(lane)
+        for worker in (self._own, *self._lanes):
+            worker.n_done = 0
+            self._collect_bytes(worker)
 
     def spread(self, vectors: Sequence[torch.Tensor]) -> None:
         with timed(self._ledger):
-            self._own.spread(vectors)
+            self._own.allreduce.spread(vectors)
         self._collect_bytes(self._own)
 
     def close(self) -> None:
-        for lane in self._lanes:
-            # While an exception unwinds, buckets may be under way that will never complete.
-            lane.end(wait=not self._pending)
+        for worker in self._lanes:
+            # While an exception unwinds, buckets may be in flight that will never complete.
+            worker.end(wait=not self._pending)
 
     def _is_settled(self) -> bool:
-        done = sum(lane.n_done for lane in self._lanes)
-        given = len(self._pending) - len(self._rest)
-        return done == given or any(lane.error for lane in self._lanes)
+        """Return whether the worker threads have reduced all queued buckets, or one has failed."""
+        done = sum(worker.n_done for worker in self._lanes)
+        queued = len(self._pending) - len(self._rest)
+        return done == queued or any(worker.error for worker in self._lanes)
 
-    def _collect_bytes(self, lane: _Lane) -> None:
-        counted = lane.ledger
+    def _collect_bytes(self, worker: _Lane) -> None:
+        """Move a worker's byte counts into the traffic counter of the main communicator."""
+        counter = worker.ledger
         self._ledger.add(
-            intra=counted.bytes_sent_intra,
-            inter=counted.bytes_sent_inter,
-            source=counted.source,
+            intra=counter.bytes_sent_intra, inter=counter.bytes_sent_inter, source=counter.source
         )
-        counted.bytes_sent_intra = counted.bytes_sent_inter = 0
+        counter.bytes_sent_intra = counter.bytes_sent_inter = 0
 
 
 class _Lane:
-    """One thread and its communicator; `progress` is notified of every end. Collective."""
+    """A worker that all-reduces queued buckets on its own communicator. Collective to create.
+
+    It notifies `progress` whenever a bucket has completed or failed.
+    """
 
     def __init__(
-        self,
-        comm: Communicator,
-        wire_dtype: WireDtype,
-        scatter: bool,
-        progress: threading.Condition,
+        self, comm: Communicator, wire_dtype: WireDtype, scatter: bool, progress: Condition
     ) -> None:
         duplicate = comm.duplicate()
-        # The thread counts on its own: a ledger is not made for two threads at a time.
+        # Each worker has its own traffic counter, since a counter is not thread-safe.
         duplicate.ledger = self.ledger = type(comm.ledger)()
         self.tasks: queue.SimpleQueue[tuple[int, Staged] | None] = queue.SimpleQueue()
         self.current = -1
         self.n_done = 0
         self.error: BaseException | None = None
-        self._sum = BucketSum(duplicate, wire_dtype, scatter=scatter)
+        self.allreduce = BucketSum(duplicate, wire_dtype, scatter=scatter)
         self._progress = progress
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
 
     def start(self) -> None:
-        """Begin to take tasks. Local."""
-        self._thread = threading.Thread(target=self._serve, name="mpi-reducer", daemon=True)
+        """Start the background thread that all-reduces the queued buckets. Local."""
+        self._thread = Thread(target=self._serve, name="mpi-reducer", daemon=True)
         self._thread.start()
 
     def end(self, *, wait: bool) -> None:
-        """Take no more tasks. Local."""
+        """Stop the background thread after its queued buckets, and join it if `wait`. Local."""
         if self._thread is not None:
             self.tasks.put(None)
             if wait:
@@ -156,14 +156,10 @@ class _Lane:
             self._thread = None
 
     def run(self, index: int, staged: Staged) -> None:
-        """Sum one bucket in the calling thread. Collective."""
+        """All-reduce one staged bucket in the calling thread. Collective."""
         self.current = index
-        staged.sum_with(self._sum)
+        staged.sum_with(self.allreduce)
         self.current = -1
-
-    def spread(self, vectors: Sequence[torch.Tensor]) -> None:
-        """As `BucketSum.spread`, in the calling thread. Collective."""
-        self._sum.spread(vectors)
 
     def _serve(self) -> None:
         while (task := self.tasks.get()) is not None:

@@ -1,8 +1,8 @@
-"""Which network NCCL (or RCCL) takes between nodes: only its log says so.
+"""Detect from its log which network NCCL (or RCCL) uses between nodes.
 
-Without a site's plugin it falls back to TCP without a word, at a fraction of the fabric's rate. It
-reads its settings for the log once in a process, and writes "Using network NAME" whenever it makes
-a communicator (NCCL's src/init.cc and src/debug.cc).
+Without the site's network plugin, NCCL silently falls back to TCP, at a fraction of the fabric's
+bandwidth. It reads its log settings once per process, and logs "Using network NAME" whenever it
+creates a communicator (NCCL's src/init.cc and src/debug.cc).
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ _taken = ""
 
 
 def taken() -> str:
-    """Local. `TCP`, or NCCL's name of another network, such as "IB"; "" where nobody has heard."""
+    """Return the network that NCCL uses, such as "TCP" or "IB", or "" if it is unknown. Local."""
     return _taken
 
 
 def remark(n_nodes: int) -> str:
-    """Local. For people, to follow what is said of a sum over so many nodes; may be empty."""
+    """Return ", between nodes over NETWORK", or "" for one node or an unknown network. Local."""
     return f", between nodes over {_taken}" if _taken and n_nodes > 1 else ""
 
 
 @contextmanager
 def listening() -> Iterator[None]:
-    """Local. Learn it from the first sum of this process, which is made inside the block.
+    """Detect NCCL's network from the log of its first collective, made inside this block. Local.
 
-    A log that somebody has asked for (NCCL_DEBUG) stays theirs, and nothing is learnt.
+    If the user has enabled NCCL's log (NCCL_DEBUG), it is left alone and nothing is detected.
     """
     global _taken
     if any(name.startswith("NCCL_DEBUG") for name in os.environ):
@@ -45,13 +45,13 @@ def listening() -> Iterator[None]:
         return
     with tempfile.TemporaryDirectory(prefix="hpctrain-nccl-") as folder:
         log = Path(folder) / "log"
-        asked = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT", "NCCL_DEBUG_FILE": str(log)}
-        os.environ.update(asked)
+        variables = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT", "NCCL_DEBUG_FILE": str(log)}
+        os.environ.update(variables)
         try:
             yield
         finally:
-            for name in asked:
+            for name in variables:
                 del os.environ[name]
         text = log.read_text(errors="replace") if log.exists() else ""
-    if found := re.search(r"Using network (.+)", text):
-        _taken = TCP if found[1] == "Socket" else found[1]
+    if match := re.search(r"Using network (.+)", text):
+        _taken = TCP if match[1] == "Socket" else match[1]

@@ -1,6 +1,6 @@
-"""Dense gradient sums by torch.distributed (NCCL between GPUs), with the rendezvous over MPI.
+"""Dense gradient all-reduce with torch.distributed (NCCL on GPUs), with rendezvous over MPI.
 
-No torchrun: rank 0 opens a store on a free port of its host and broadcasts where it is.
+torchrun is not needed: rank 0 opens a TCP store on a free port and broadcasts its address.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from hpctrain.state import shard_bounds
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.communicator_base import timed
-from hpctrain.transport.half_allreduce import TORCH_DTYPES, BucketOrder, WireDtype
+from hpctrain.transport.half_allreduce import TORCH_DTYPES, BucketOrder, WireDtype, cast_bucket
 from hpctrain.transport.rendezvous_address import HOST, reachable
 
 TAKEN = "taken"
-"""torch.distributed runs, and not for these ranks."""
+"""Status of a default process group that hpctrain did not create for these ranks."""
 _MEETING_S = 1800.0
 # Older releases of torch know the second name only, newer ones warn of it.
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
@@ -32,23 +32,23 @@ _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_t
 
 
 class NcclReducer:
-    """A `DenseReducer` over torch.distributed. Collective.
+    """Gradient bucket all-reduce with torch.distributed (NCCL). Creating one is collective.
 
-    Half precision is added by the backend itself, which rounds at every step of its ring.
+    Implements `GpuReducer`. The backend itself adds half precision, and rounds at every step of its
+    ring.
 
     Args:
-        comm: The ranks that take part; it carries the rendezvous only.
-        names: One name per bucket, for messages.
-        wire_dtype: "native", "float16" or "bfloat16": buckets are cast before and after.
-        scatter: As of `BucketSum`; a bucket that does not divide evenly is summed as a whole.
-        backend: "nccl" for CUDA buckets (one GPU per rank, chosen with torch.cuda.set_device
-            before), "gloo" for CPU buckets.
-        timeout_s: How long the rendezvous may take, at most half an hour, and with NCCL a
-            collective before it aborts.
+        comm: The participating ranks; it is used only for the rendezvous.
+        names: One name per bucket, for error messages.
+        wire_dtype: "native", "float16" or "bfloat16"; buckets are cast before and after.
+        scatter: Reduce-scatter the buckets that divide evenly, and all-reduce the others.
+        backend: "nccl" for CUDA buckets (one GPU per rank, selected beforehand with
+            torch.cuda.set_device), or "gloo" for CPU buckets.
+        timeout_s: Timeout of NCCL collectives, and of the rendezvous (at most half an hour).
 
     Raises:
-        BackendError: the backend is not built in, the store cannot be reached, or torch.distributed
-            is `TAKEN`.
+        BackendError: torch lacks the backend, the store cannot be reached, or torch.distributed
+            was initialized by the script or for other ranks.
     """
 
     name = "nccl"
@@ -82,7 +82,7 @@ class NcclReducer:
         self._wires: dict[int, torch.Tensor] = {}
         self._started: list[tuple[dist.Work, torch.Tensor, torch.Tensor]] = []
         self._works: list[dist.Work] = []
-        """Of the last step: a GPU has them before it when `finish` has returned."""
+        """Work handles of the last step, which may still be queued on the GPU after `finish`."""
         self._device = torch.cuda.current_device() if backend == "nccl" else None
         self._timeout_s = timeout_s
         self._group = _join(backend, comm, timeout_s)
@@ -91,12 +91,12 @@ class NcclReducer:
 
     @property
     def current(self) -> int:
-        """The bucket that is being waited for, -1 when none."""
+        """Index of the first bucket whose all-reduce has not completed, or -1."""
         if self._device is not None:
-            # A thread begins with GPU 0, and asking how far work is would open a context there.
+            # A new thread defaults to GPU 0, where querying the work would create a context.
             torch.cuda.set_device(self._device)
-        under_way = (i for i, work in enumerate(self._works) if not work.is_completed())
-        return next(under_way, -1)
+        pending = (i for i, work in enumerate(self._works) if not work.is_completed())
+        return next(pending, -1)
 
     def start(self, index: int, bucket: torch.Tensor) -> None:
         self._order.check(index, bucket)
@@ -104,17 +104,17 @@ class NcclReducer:
             self._works = []
         wire = bucket
         if self._wire is not None and bucket.dtype != self._wire:
-            wire = self._rounded(index, bucket, self._wire)
+            wire = cast_bucket(self._wires, index, bucket, self._wire)
         work = self._reduce(wire)
         self._works.append(work)
         self._started.append((work, bucket, wire))
         self._count(wire, ways=1 if self._scatters(wire) else 2)
 
     def warm_up(self, buckets: Sequence[torch.Tensor]) -> None:
-        """Reduce zeros of each bucket's size, so that no later `start` blocks. Collective.
+        """All-reduce zeros of each bucket's size, so that no later `start` blocks. Collective.
 
-        NCCL chooses its algorithm by size, dtype and operation. Since release 2.22 it connects an
-        algorithm at its first use, and blocks until all ranks have come.
+        NCCL selects its algorithm by size, dtype and operation. Since release 2.22 it connects an
+        algorithm at its first use, and blocks until all ranks have arrived.
         """
         for bucket in {bucket.numel(): bucket for bucket in buckets}.values():
             self._reduce(bucket.new_zeros(bucket.shape, dtype=self._wire or bucket.dtype)).wait()
@@ -134,21 +134,21 @@ class NcclReducer:
         with timed(self._comm.ledger):
             for vector in vectors:
                 if vector.numel() % size == 0:
-                    mine = vector.view(size, -1)[self._comm.rank]
-                    _all_gather(vector, mine, group=self._group)
+                    shard = vector.view(size, -1)[self._comm.rank]
+                    _all_gather(vector, shard, group=self._group)
                 else:
                     self._spread_uneven(vector)
                 self._count(vector, ways=1)
 
-    def between(self, parties: Sequence[Sequence[int]]) -> NcclParties:
-        """As `GpuReducer.between`."""
-        return NcclParties(self._comm.rank, parties, self._timeout_s)
+    def between(self, groups: Sequence[Sequence[int]]) -> NcclParties:
+        """Create process groups within and across equally large groups of ranks. Collective."""
+        return NcclParties(self._comm.rank, groups, self._timeout_s)
 
     def close(self) -> None:
-        # While an exception unwinds, buckets may be under way that will never complete.
+        # While an exception unwinds, buckets may be in flight that will never complete.
         if not self._started and dist.is_initialized():
             if self._device is not None:
-                torch.cuda.synchronize()  # before 2.6 torch aborts sums that have not ended
+                torch.cuda.synchronize()  # before 2.6 torch aborts unfinished collectives
             self._comm.barrier()
             _leave(self._group)
 
@@ -157,56 +157,53 @@ class NcclReducer:
         return self._scatter and wire.numel() % self._comm.size == 0
 
     def _reduce(self, wire: torch.Tensor) -> dist.Work:
-        """Queue the reduction of a tensor, in place. Collective."""
+        """Enqueue the in-place all-reduce or reduce-scatter of a tensor. Collective."""
         work: dist.Work | None
         if self._scatters(wire):
-            mine = wire.view(self._comm.size, -1)[self._comm.rank]
-            work = _reduce_scatter(mine, wire, group=self._group, async_op=True)
+            shard = wire.view(self._comm.size, -1)[self._comm.rank]
+            work = _reduce_scatter(shard, wire, group=self._group, async_op=True)
         else:
-            kind = dist.ReduceOp.AVG if self.averages else dist.ReduceOp.SUM
-            work = dist.all_reduce(wire, kind, group=self._group, async_op=True)
+            op = dist.ReduceOp.AVG if self.averages else dist.ReduceOp.SUM
+            work = dist.all_reduce(wire, op, group=self._group, async_op=True)
         assert work is not None
         return work
 
     def _spread_uneven(self, vector: torch.Tensor) -> None:
-        """Parts of equal length travel, of which the last entry may not count."""
+        """All-gather a vector with uneven shards, by padding them to the same length."""
         size = self._comm.size
         bounds = [shard_bounds(vector.numel(), rank, size) for rank in range(size)]
         start, stop = bounds[self._comm.rank]
-        mine = vector.new_zeros(-(-vector.numel() // size))
-        mine[: stop - start] = vector[start:stop]
-        found = vector.new_empty(size * len(mine))
-        _all_gather(found, mine, group=self._group)
-        parts = zip(found.view(size, -1), bounds, strict=True)
+        shard = vector.new_zeros(-(-vector.numel() // size))
+        shard[: stop - start] = vector[start:stop]
+        gathered = vector.new_empty(size * len(shard))
+        _all_gather(gathered, shard, group=self._group)
+        parts = zip(gathered.view(size, -1), bounds, strict=True)
         torch.cat([part[: stop - start] for part, (start, stop) in parts], out=vector)
 
     def _count(self, buffer: torch.Tensor, ways: int) -> None:
-        """Half of what a ring all-reduce sends, for each of its two ways."""
+        """Count the bytes of a ring reduce-scatter or all-gather (1 phase) or all-reduce (2)."""
         nbytes = buffer.numel() * buffer.element_size()
         intra, inter = self._comm.topology.ring_bytes(self._comm.rank, nbytes)
         self._comm.ledger.add(intra=intra * ways // 2, inter=inter * ways // 2, source="formula")
 
-    def _rounded(self, index: int, bucket: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        wire = self._wires.get(index)
-        if wire is None or wire.shape != bucket.shape or wire.device != bucket.device:
-            wire = self._wires[index] = torch.empty_like(bucket, dtype=dtype)
-        return wire.copy_(bucket)
-
 
 class NcclParties:
-    """A `GpuParties` over torch.distributed, which has begun. Collective over all ranks.
+    """Two-level GPU collectives, within and across groups of ranks, with torch.distributed.
+
+    Implements `GpuCollectives`. torch.distributed must be initialized. Creating one is collective
+    over all ranks.
 
     Args:
-        rank: This one.
-        parties: As `GpuReducer.between`.
-        timeout_s: Of the groups' collectives; torch does not hand down that of the world.
+        rank: This rank.
+        groups: Equally large groups of ranks that contain every rank once.
+        timeout_s: Timeout of the collectives; new groups do not inherit the default group's.
     """
 
-    def __init__(self, rank: int, parties: Sequence[Sequence[int]], timeout_s: float) -> None:
-        self._inside = _group_of(rank, parties, timeout_s)
-        self._across = _group_of(rank, list(zip(*parties, strict=True)), timeout_s)
-        self.party, self.count = dist.get_rank(self._across), len(parties)
-        self.place, self.places = dist.get_rank(self._inside), len(parties[0])
+    def __init__(self, rank: int, groups: Sequence[Sequence[int]], timeout_s: float) -> None:
+        self._inside = _group_of(rank, groups, timeout_s)
+        self._across = _group_of(rank, list(zip(*groups, strict=True)), timeout_s)
+        self.party, self.count = dist.get_rank(self._across), len(groups)
+        self.place, self.places = dist.get_rank(self._inside), len(groups[0])
         self._stream = torch.cuda.Stream() if dist.get_backend() == "nccl" else None
 
     def beside(self) -> AbstractContextManager[object]:
@@ -219,50 +216,55 @@ class NcclParties:
         if self._stream:
             torch.cuda.current_stream().wait_stream(self._stream)
 
-    def part_of_sum(self, whole_N: torch.Tensor) -> torch.Tensor:
+    def part_of_sum(self, full_N: torch.Tensor) -> torch.Tensor:
         if self.places == 1:
-            return whole_N
-        part = whole_N.new_empty(len(whole_N) // self.places)
-        _reduce_scatter(part, whole_N, group=self._inside)
-        return part
+            return full_N
+        shard = full_N.new_empty(len(full_N) // self.places)
+        _reduce_scatter(shard, full_N, group=self._inside)
+        return shard
 
-    def swap(self, leaving_PN: torch.Tensor) -> torch.Tensor:
-        arriving_PN = torch.empty_like(leaving_PN)
-        dist.all_to_all_single(arriving_PN, leaving_PN, group=self._across)
-        return arriving_PN
+    def swap(self, send_PN: torch.Tensor) -> torch.Tensor:
+        recv_PN = torch.empty_like(send_PN)
+        dist.all_to_all_single(recv_PN, send_PN, group=self._across)
+        return recv_PN
 
-    def gather(self, own_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
+    def gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
         group, size = (self._inside, self.places) if inside else (self._across, self.count)
         if size == 1:
-            return own_PN
-        found = own_PN.new_empty(size * len(own_PN), own_PN.shape[1])
-        _all_gather(found, own_PN, group=group)
-        return found
+            return rows_PN
+        gathered = rows_PN.new_empty(size * len(rows_PN), rows_PN.shape[1])
+        _all_gather(gathered, rows_PN, group=group)
+        return gathered
 
 
 def _group_of(rank: int, groups: Sequence[Sequence[int]], timeout_s: float) -> dist.ProcessGroup:
-    """Collective over all ranks: each group is made by all. The one that has this rank."""
-    made = [dist.new_group(list(ranks), timeout=timedelta(seconds=timeout_s)) for ranks in groups]
-    found = next(group for group, ranks in zip(made, groups, strict=True) if rank in ranks)
-    assert isinstance(found, dist.ProcessGroup)
-    _connect(found)
-    return found
+    """Create a process group for each list of ranks, and return this rank's. Collective.
+
+    torch requires every rank to take part in creating every group.
+    """
+    created = [
+        dist.new_group(list(ranks), timeout=timedelta(seconds=timeout_s)) for ranks in groups
+    ]
+    subgroup = next(group for group, ranks in zip(created, groups, strict=True) if rank in ranks)
+    assert isinstance(subgroup, dist.ProcessGroup)
+    _connect(subgroup)
+    return subgroup
 
 
 def begin_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCPStore:
-    """Collective. Start torch.distributed among the ranks of `comm`, without torchrun.
+    """Initialize torch.distributed on the ranks of `comm`, without torchrun. Collective.
 
     Args:
         backend: "nccl" or "gloo".
-        comm: Its ranks.
-        timeout_s: Of its operations.
+        comm: The ranks of the default process group.
+        timeout_s: Timeout of its operations.
 
     Returns:
-        The store, which rank 0 serves as long as somebody holds it there.
+        The TCP store, which rank 0 serves for as long as it holds a reference to it.
     """
     store = _rendezvous(comm, min(timeout_s, _MEETING_S))
-    listens = comm.rank == 0 and comm.topology.n_nodes > 1
-    with nccl_network.listening() if listens else nullcontext():
+    detect = comm.rank == 0 and comm.topology.n_nodes > 1
+    with nccl_network.listening() if detect else nullcontext():
         dist.init_process_group(
             backend,
             store=store,
@@ -275,10 +277,10 @@ def begin_distributed(backend: str, comm: Communicator, timeout_s: float) -> TCP
 
 
 def _connect(group: dist.ProcessGroup | None) -> None:
-    """Collective over the group. Make its first sum, which blocks until all its ranks make it.
+    """Run a group's first all-reduce, which blocks until all its ranks call it. Collective.
 
-    In a backward pass a rank may stand there while another one, whose loss reaches no bucket, waits
-    for it in MPI.
+    Left to the backward pass, it could deadlock: one rank would block in it, while another, whose
+    loss reaches no bucket, waits for that rank in MPI.
     """
     device = "cuda" if dist.get_backend(group) == "nccl" else "cpu"
     dist.all_reduce(torch.zeros(1, device=device), group=group)
@@ -286,7 +288,7 @@ def _connect(group: dist.ProcessGroup | None) -> None:
 
 @dataclass
 class _World:
-    """A process group of all ranks of a communicator, which reducers of several models share."""
+    """Reference count and store of a default process group that several reducers share."""
 
     name: str
     store: TCPStore
@@ -294,13 +296,15 @@ class _World:
 
 
 _WORLDS: dict[dist.ProcessGroup | None, _World] = {}
-"""By torch's own name for it: the one that is there, if hpctrain has made it."""
+"""State of the current default process group, keyed by that group, if hpctrain created it."""
 
 
 def standing(comm: Communicator) -> str:
-    """Local. What torch.distributed does: "" nothing, `TAKEN`, or the name of a group of ours.
+    """Return who initialized torch.distributed's default process group. Local.
 
-    Where all ranks of `comm` say the same name, the group is theirs.
+    Returns:
+        "" if there is none, the group's name if hpctrain created it, or `FOREIGN_GROUP`. If all
+        ranks of `comm` return the same name, the group is theirs.
     """
     if not dist.is_initialized():
         return ""
@@ -310,7 +314,7 @@ def standing(comm: Communicator) -> str:
 
 
 def _join(backend: str, comm: Communicator, timeout_s: float) -> dist.ProcessGroup | None:
-    """Collective. A group of these ranks that no other model uses."""
+    """Return a process group of these ranks that no other model uses. Collective."""
     group: dist.ProcessGroup | None
     if dist.is_initialized():
         group = dist.new_group(timeout=timedelta(seconds=timeout_s))
@@ -325,19 +329,19 @@ def _join(backend: str, comm: Communicator, timeout_s: float) -> dist.ProcessGro
 
 
 def _leave(group: dist.ProcessGroup | None) -> None:
-    """Collective. The last one ends torch.distributed."""
-    whole = dist.group.WORLD
-    world = _WORLDS[whole]
-    world.users -= 1
-    if not world.users:
-        del _WORLDS[whole]
+    """Release a reducer's process group; the last release ends torch.distributed. Collective."""
+    default = dist.group.WORLD
+    state = _WORLDS[default]
+    state.users -= 1
+    if not state.users:
+        del _WORLDS[default]
         dist.destroy_process_group()
-    elif group is not whole:
+    elif group is not default:
         dist.destroy_process_group(group)
 
 
 def _rendezvous(comm: Communicator, timeout_s: float) -> TCPStore:
-    """Collective. A store that rank 0 serves and all ranks can reach."""
+    """Create a TCP store on rank 0, and connect all ranks to it. Collective."""
     timeout = timedelta(seconds=timeout_s)
     host, problem = reachable(comm)
     if problem:

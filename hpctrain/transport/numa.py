@@ -1,7 +1,7 @@
-"""The level below the node: which NUMA domain (memory of one socket, mostly) a rank is bound to.
+"""Find the NUMA domain (usually one socket's memory) that a rank is bound to.
 
-MPI's own hardware-guided split is not asked: Open MPI 4 refuses it, Open MPI 5 and MPICH know other
-names, and the standard promises none. Linux tells the same everywhere.
+This reads Linux's sysfs, which is the same everywhere. MPI's hardware-guided split is not portable:
+Open MPI 4 refuses it, Open MPI 5 and MPICH use different names, and the standard guarantees none.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ _DOMAINS = Path("/sys/devices/system/node")
 
 
 def own_domain(cores: set[int] | None = None, domains: Path = _DOMAINS) -> int | None:
-    """Local. The domain that holds all cores this process may use; None if it is not in one.
+    """Return the NUMA domain that contains all cores this process may use, or None. Local.
 
     Args:
-        cores: Core numbers; by default those of this process.
-        domains: A folder nodeN per domain, each with a file `cpulist` such as "0-3,8".
+        cores: Core numbers; by default this process's CPU affinity.
+        domains: A directory with nodeN/cpulist for each domain, holding text such as "0-3,8".
     """
     cores = set(os.sched_getaffinity(0)) if cores is None else cores
     for folder in sorted(domains.glob("node[0-9]*")):
@@ -32,29 +32,29 @@ def own_domain(cores: set[int] | None = None, domains: Path = _DOMAINS) -> int |
 
 
 def numa_ranks(domains: Sequence[int | None], topology: Topology) -> tuple[int, ...]:
-    """Local. Rank -> group number: a group per node and domain.
+    """Return each rank's group number, with one group per NUMA domain of each node. Local.
 
     Args:
-        domains: `own_domain` of every rank.
-        topology: Of the same ranks.
+        domains: The NUMA domain of every rank.
+        topology: The node placement of the same ranks.
 
     Raises:
-        UsageError: a rank is not bound to one domain.
+        UsageError: A rank is not bound to a single domain.
     """
-    free = [rank for rank, domain in enumerate(domains) if domain is None]
-    if free:
+    unbound = [rank for rank, domain in enumerate(domains) if domain is None]
+    if unbound:
         raise UsageError(
-            f'groups by "numa": every rank must be bound to one NUMA domain; rank {free[0]} on '
-            f"{topology.hosts[free[0]]} is not. Start with mpirun --map-by numa --bind-to core, or "
-            'use "node"'
+            f'groups by "numa": every rank must be bound to one NUMA domain; rank {unbound[0]} on '
+            f"{topology.hosts[unbound[0]]} is not. Start with mpirun --map-by numa --bind-to core, "
+            'or use "node"'
         )
     return numbered(list(zip(topology.node_of, domains, strict=True)))
 
 
 def cores_in(text: str) -> set[int]:
-    """Local. The numbers of a list as Linux writes it: "0-3,8". What is no number is left out."""
+    """Parse a Linux CPU list such as "0-3,8" into core numbers, ignoring invalid parts. Local."""
     cores: set[int] = set()
     for part in text.strip().split(","):
-        if found := re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", part):
-            cores |= set(range(int(found[1]), int(found[2] or found[1]) + 1))
+        if match := re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", part):
+            cores |= set(range(int(match[1]), int(match[2] or match[1]) + 1))
     return cores

@@ -1,24 +1,27 @@
-"""Makes Open MPI run big all-reduces as a ring, unless the site decided otherwise.
+"""Configure Open MPI before MPI_Init: ring all-reduce, eager TCP sends, private shared memory.
 
-Open MPI's own choice at these sizes is not a ring between nodes and costs up to 2.1 times the
-link's limit (docs/architecture.md). Its `tuned` component reads a file of rules when MPI starts:
-from `RING_FROM_BYTES` on the ring runs, below it the library decides as always. In Open MPI 5 the
-hierarchical component `han` would keep the all-reduce between nodes away from `tuned`, so it gets
-a file of rules too, which hands big all-reduces of the whole communicator on to `tuned`. Where
-Open MPI 4 launches a program of Open MPI 5 (an image on a host that is older), `han` hangs in the
-first collective between nodes, so there it is switched off.
+Settings that the site has made always take precedence.
 
-Bridges that container engines and virtual machines make have the same address on every node. Open
-MPI takes them for ways between nodes, and waits for ever; they are left out.
+For large all-reduces, Open MPI does not select a ring between nodes, and takes up to 2.1 times the
+link's limit (docs/architecture.md). Its `tuned` component reads a rules file at initialization,
+which selects the ring from `RING_FROM_BYTES` on and leaves smaller sizes to the library. In Open
+MPI 5, the hierarchical component `han` would keep inter-node all-reduces away from `tuned`, so a
+second rules file passes large all-reduces of the whole communicator on to `tuned`. When Open MPI 4
+launches an Open MPI 5 program (a container on an older host), `han` hangs in the first inter-node
+collective, so it is disabled there.
 
-Over TCP, Open MPI asks the receiver before it sends more than 64 KiB, and the answer waits behind
-whatever else leaves that node: milliseconds per ring step on a loaded link. Ring steps of up to
-`EAGER_BYTES` are therefore sent at once. Fabrics other than TCP have limits of their own.
+Bridges created by container engines and virtual machines have the same address on every node. Open
+MPI takes them for routes between nodes and hangs, so they are excluded.
 
-Open MPI keeps messages within a node, and shared windows, in files of /dev/shm whose names anybody
-can foretell, and takes a file that is there already. They go to a folder that only this user can
-open. Its mpirun does the like with a folder in /tmp. Where hpctrain writes the command it names
-another one (`launch/mpirun_session_dir.py`); where a person does, `check_session` can only refuse.
+Over TCP, Open MPI uses a rendezvous handshake for messages above 64 KiB, and the reply queues
+behind that node's other traffic: milliseconds per ring step on a loaded link. Ring steps of up to
+`EAGER_BYTES` are therefore sent eagerly. Other fabrics have their own limits.
+
+Open MPI keeps intra-node messages and shared windows in /dev/shm files with predictable names, and
+reuses a file that already exists. They are moved to a directory that only this user can open. Its
+mpirun has the same weakness with a directory in /tmp. Where hpctrain writes the command, it names
+another one (`launch/mpirun_session_dir.py`); where the user does, `check_session_dir` can only
+refuse to run.
 """
 
 from __future__ import annotations
@@ -38,82 +41,78 @@ RING_FROM_BYTES = 1 << 20
 EAGER_BYTES = 2 << 20
 _HEADER_BYTES = 4096
 _OPEN_MPI_4_LAUNCHES = "OMPI_MCA_orte_launch"
-"""What the mpirun of Open MPI 4 sets for its ranks. SLURM's pmix sets others that begin alike."""
+"""Variable that Open MPI 4's mpirun sets. SLURM's pmix sets others with the same prefix."""
 _LEFT_OUT_ANYWAY = "127.0.0.1/8,sppp"
 """Open MPI's default of `btl_tcp_if_exclude`."""
 _NOBODY = 65534
-"""Owner, as a container shows it, of what belongs to the system outside."""
+"""The owner that a container shows for files that belong to the host system."""
 _INNER_PORTS = ("veth", "vnet", "tap")
-"""How the ends of containers and virtual machines are called on the host."""
+"""Name prefixes of the host-side network interfaces of containers and virtual machines."""
 
 
 @dataclass(frozen=True)
 class Tuning:
-    """What to tell Open MPI before it starts, and what to tell people."""
+    """Open MPI parameters to set before MPI_Init, and a description of the resulting all-reduce."""
 
     files: dict[str, str]
-    """Variable -> text of the file that it must name."""
+    """Contents of the rules files, keyed by the environment variable that must name each file."""
     variables: dict[str, str]
     """Further environment variables."""
     report: str
-    """Which all-reduce runs, for people."""
+    """Human-readable description of the all-reduce algorithm that will run."""
 
 
 _HCOLL = "OMPI_MCA_coll_hcoll_enable"
 
 
 def tuned_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
-    """Text of a rules file for Open MPI's `coll/tuned` (read alike by 4.x and 5.0). Local.
+    """Return a rules file for Open MPI's `coll/tuned` (4.x and 5.0) that selects the ring. Local.
 
     Algorithm 0 leaves a size to the library's decision; 4 is the ring.
     """
-    return "\n".join(
-        (
-            "1  # one collective",
-            "2  # all-reduce",
-            "1  # one rule by number of ranks",
-            "2  # from 2 ranks on",
-            "2  # two rules by message size",
-            "0 0 0 0  # from 0 bytes: the library's decision",
-            f"{ring_from_bytes} 4 0 0  # ring, no fan-out, no segments",
-            "",
-        )
+    return (
+        "1  # one collective\n"
+        "2  # all-reduce\n"
+        "1  # one rule by number of ranks\n"
+        "2  # from 2 ranks on\n"
+        "2  # two rules by message size\n"
+        "0 0 0 0  # from 0 bytes: the library's decision\n"
+        f"{ring_from_bytes} 4 0 0  # ring, no fan-out, no segments\n"
     )
 
 
 def han_rules(ring_from_bytes: int = RING_FROM_BYTES) -> str:
-    """Text of a rules file for Open MPI 5's `coll/han`: big all-reduces go to `tuned`. Local."""
-    return "\n".join(
-        (
-            "1  # one collective",
-            "allreduce",
-            "1  # one topologic level",
-            "2  # the whole communicator",
-            "1  # one rule by number of nodes or ranks",
-            "1  # from 1 on",
-            "2  # two rules by message size",
-            "0 han  # from 0 bytes: as without this file",
-            f"{ring_from_bytes} tuned",
-            "",
-        )
+    """Return a rules file for Open MPI 5's `coll/han` that passes large sizes to `tuned`. Local."""
+    return (
+        "1  # one collective\n"
+        "allreduce\n"
+        "1  # one topologic level\n"
+        "2  # the whole communicator\n"
+        "1  # one rule by number of nodes or ranks\n"
+        "1  # from 1 on\n"
+        "2  # two rules by message size\n"
+        "0 han  # from 0 bytes: as without this file\n"
+        f"{ring_from_bytes} tuned\n"
     )
 
 
 def choose(
     library: str,
     environ: Mapping[str, str],
-    configuration: Sequence[Path],
+    conf_files: Sequence[Path],
     bridges: Sequence[str] = (),
     memory: Path | None = None,
 ) -> Tuning:
-    """Decide from the library's version text and what the site set. Local.
+    """Select the Open MPI parameters for this library version, keeping the site's settings.
+
+    Local.
 
     Args:
-        library: MPI_Get_library_version's text.
-        environ: The environment in which MPI will start.
-        configuration: Open MPI's parameter files, see `configuration_files`.
-        bridges: Network interfaces that lead to no other node, see `inner_bridges`.
-        memory: Folder for files of shared memory, see `private_memory`.
+        library: The string from MPI_Get_library_version.
+        environ: The environment in which MPI will be initialized.
+        conf_files: Open MPI's parameter files, from `find_mca_param_files`.
+        bridges: Network interfaces that lead to no other node, from `find_virtual_bridges`.
+        memory: Directory for shared-memory files, from `private_shm_dir`.
     """
     version = re.search(r"Open MPI v?(\d+)\.(\d+)", library)
     if version is None:
@@ -121,16 +120,16 @@ def choose(
     title = f"Open MPI {version[1]}.{version[2]}"
     if int(version[1]) not in (4, 5):
         return Tuning({}, {}, f"library default ({title})")
-    others = _eager(environ, configuration) | _without(bridges, environ, configuration)
+    others = _eager(environ, conf_files) | _without(bridges, environ, conf_files)
     if memory:
-        others |= _backed_by(memory, version[1], environ, configuration)
+        others |= _backed_by(memory, version[1], environ, conf_files)
     if version[1] == "5":
-        others |= _only_what_is_used(environ, configuration)
+        others |= _only_what_is_used(environ, conf_files)
     set_by_site = sorted(name for name in environ if name.startswith("OMPI_MCA_coll"))
     if set_by_site:
         shown = ", ".join(f"{name}={environ[name]}" for name in set_by_site)
         return Tuning({}, others, f"as the site set it ({title}: {shown})")
-    for path in configuration:
+    for path in conf_files:
         if line := _line_about(r"coll(_\w+)?", path):
             return Tuning({}, others, f"as the site set it ({title}: {line} in {path})")
     files = {"OMPI_MCA_coll_tuned_dynamic_rules_filename": tuned_rules()}
@@ -149,10 +148,10 @@ def choose(
 
 @contextmanager
 def applied(tuning: Tuning) -> Iterator[None]:
-    """Tell Open MPI while it starts inside the block, then take it back. Local.
+    """Set Open MPI's parameters in the environment for the duration of a `with` block. Local.
 
-    Open MPI reads its parameters and the files once, in MPI_Init; afterwards nothing remains, in
-    particular not in the environment of child processes.
+    Open MPI reads its parameters and the rules files once, in MPI_Init. Nothing remains after the
+    block, so child processes do not inherit them.
     """
     with tempfile.TemporaryDirectory(prefix="hpctrain-mpi-") as folder:
         variables = dict(tuning.variables)
@@ -169,11 +168,11 @@ def applied(tuning: Tuning) -> Iterator[None]:
 
 
 def configuration_files(environ: Mapping[str, str], library_path: Path | None) -> list[Path]:
-    """Open MPI's parameter files that exist here. Local.
+    """Return the paths of the Open MPI parameter files (mca-params.conf) that exist. Local.
 
     Args:
-        environ: HOME, OPAL_PREFIX and the variables that name further files are read from it.
-        library_path: The libmpi that is loaded, see `loaded_library`; or mpirun.
+        environ: Provides HOME, OPAL_PREFIX and the variables that name further files.
+        library_path: The path of the loaded libmpi, or of mpirun.
     """
     home = Path(environ.get("HOME", "/root"))
     paths = [home / name / "mca-params.conf" for name in (".openmpi", ".prte")]
@@ -182,7 +181,7 @@ def configuration_files(environ: Mapping[str, str], library_path: Path | None) -
         prefixes += list(library_path.parents)[1:5]
     for prefix in prefixes:
         for name in ("openmpi-mca-params", "openmpi-mca-params-override", "prte-mca-params"):
-            paths += [prefix / "etc" / below / f"{name}.conf" for below in ("", "openmpi")]
+            paths += [prefix / "etc" / subdir / f"{name}.conf" for subdir in ("", "openmpi")]
     for variable in (
         "OMPI_MCA_mca_base_param_files",
         "OMPI_MCA_mca_param_files",
@@ -193,17 +192,17 @@ def configuration_files(environ: Mapping[str, str], library_path: Path | None) -
 
 
 def inner_bridges(interfaces: Path = Path("/sys/class/net")) -> list[str]:
-    """Bridges of this node with nothing but containers and virtual machines on them. Local."""
-    found = []
+    """Return the network bridges that connect only containers and virtual machines. Local."""
+    names = []
     for bridge in sorted(interfaces.glob("*/bridge")):
         ports = [port.name for port in bridge.with_name("brif").glob("*")]
         if all(port.startswith(_INNER_PORTS) for port in ports):
-            found.append(bridge.parent.name)
-    return found
+            names.append(bridge.parent.name)
+    return names
 
 
 def loaded_library(name: str = "libmpi") -> Path | None:
-    """The libmpi that this process has loaded, None where /proc does not say. Local."""
+    """Return the path of a shared library that this process has loaded, or None. Local."""
     try:
         maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -213,7 +212,7 @@ def loaded_library(name: str = "libmpi") -> Path | None:
 
 
 def what_runs(tuning: Tuning, environ: Mapping[str, str]) -> str:
-    """The report of a tuning once MPI has started, and its components are there. Local.
+    """Describe the all-reduce algorithm that is in effect after MPI_Init. Local.
 
     NVIDIA's builds of Open MPI have a component for all-reduces of its own, which goes before those
     that are tuned here.
@@ -223,24 +222,24 @@ def what_runs(tuning: Tuning, environ: Mapping[str, str]) -> str:
     return f"hcoll, of NVIDIA's HPC-X ({_HCOLL}=0 leaves the sums to Open MPI's own ring)"
 
 
-def private_memory(place: Path = Path("/dev/shm")) -> Path | None:
-    """A folder of this user's own in the node's shared memory; None where there is none. Local."""
+def private_memory(parent: Path = Path("/dev/shm")) -> Path | None:
+    """Return a directory in /dev/shm that only this user can open, or None on failure. Local."""
     try:
-        return private_folder(place, f"hpctrain-{os.geteuid()}") if place.is_dir() else None
+        return private_folder(parent, f"hpctrain-{os.geteuid()}") if parent.is_dir() else None
     except OSError:
         return None
 
 
 def check_session(environ: Mapping[str, str]) -> None:
-    """Refuse a launcher whose folder of temporary files belongs to somebody else. Local.
+    """Check that the launcher's temporary directory does not belong to another user. Local.
 
     Raises:
-        BackendError: another user made it first, and could change what the ranks read there.
+        BackendError: Another user created it first, and could change what the ranks read there.
     """
     base = Path(environ.get("PMIX_SYSTEM_TMPDIR", "/"))
     session = Path(environ.get("PMIX_SERVER_TMPDIR", "/"))
-    made = [session, *session.parents] if session.is_relative_to(base) else [session]
-    for folder in made:
+    folders = [session, *session.parents] if session.is_relative_to(base) else [session]
+    for folder in folders:
         if folder in (base, *base.parents) or not folder.exists():
             continue
         owner = folder.lstat().st_uid
@@ -253,19 +252,19 @@ def check_session(environ: Mapping[str, str]) -> None:
 
 
 def _backed_by(
-    memory: Path, version: str, environ: Mapping[str, str], configuration: Sequence[Path]
+    memory: Path, version: str, environ: Mapping[str, str], conf_files: Sequence[Path]
 ) -> dict[str, str]:
-    """Variables that put shared memory into this folder, unless the site chose another."""
+    """Return the variables that put shared memory into `memory`, unless the site set them."""
     names = ("btl_sm" if version == "5" else "btl_vader", "osc_sm", "osc_rdma")
     return {
         f"OMPI_MCA_{name}_backing_directory": str(memory)
         for name in names
-        if not _site_set(f"{name}_backing_directory", environ, configuration)
+        if not _site_set(f"{name}_backing_directory", environ, conf_files)
     }
 
 
-def _only_what_is_used(environ: Mapping[str, str], configuration: Sequence[Path]) -> dict[str, str]:
-    """Variables that leave out what Open MPI 5 would start for one-sided messages between nodes.
+def _only_what_is_used(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
+    """Return the variables that disable Open MPI 5's unused inter-node one-sided components.
 
     hpctrain's windows live in shared memory. Where UCX does not work it prints an error for each of
     them although nothing is wrong; libfabric sleeps for a second while it looks for its devices.
@@ -273,37 +272,38 @@ def _only_what_is_used(environ: Mapping[str, str], configuration: Sequence[Path]
     """
     unused = {"osc": "^ucx", "btl": "^ofi"}
     return {
-        f"OMPI_MCA_{name}": without
-        for name, without in unused.items()
-        if not _site_set(name, environ, configuration)
+        f"OMPI_MCA_{name}": exclusion
+        for name, exclusion in unused.items()
+        if not _site_set(name, environ, conf_files)
     }
 
 
-def _eager(environ: Mapping[str, str], configuration: Sequence[Path]) -> dict[str, str]:
-    """Variables that let ring steps go at once over TCP, unless the site tuned its TCP."""
-    if _site_set("btl_tcp_(eager_limit|max_send_size)", environ, configuration):
+def _eager(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
+    """Return the variables that raise the TCP eager limit, unless the site has tuned TCP."""
+    if _site_set("btl_tcp_(eager_limit|max_send_size)", environ, conf_files):
         return {}
     names = [f"OMPI_MCA_btl_tcp_{name}" for name in ("eager_limit", "max_send_size")]
     return dict.fromkeys(names, str(EAGER_BYTES + _HEADER_BYTES))
 
 
 def _without(
-    bridges: Sequence[str], environ: Mapping[str, str], configuration: Sequence[Path]
+    bridges: Sequence[str], environ: Mapping[str, str], conf_files: Sequence[Path]
 ) -> dict[str, str]:
-    """Variables that keep TCP off some interfaces, unless the site chose among them."""
-    if not bridges or _site_set("btl_tcp_if_(in|ex)clude", environ, configuration):
+    """Return the variables that keep TCP off these bridges, unless the site chose interfaces."""
+    if not bridges or _site_set("btl_tcp_if_(in|ex)clude", environ, conf_files):
         return {}
     return {"OMPI_MCA_btl_tcp_if_exclude": ",".join([_LEFT_OUT_ANYWAY, *bridges])}
 
 
-def _site_set(parameter: str, environ: Mapping[str, str], configuration: Sequence[Path]) -> bool:
-    """Whether a variable or a file sets a parameter of Open MPI's, given as a pattern."""
+def _site_set(parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]) -> bool:
+    """Return whether the environment or a file sets an MCA parameter that matches a regex."""
     return any(re.fullmatch(f"OMPI_MCA_{parameter}", name) for name in environ) or any(
-        _line_about(parameter, path) for path in configuration
+        _line_about(parameter, path) for path in conf_files
     )
 
 
 def _line_about(parameter: str, path: Path) -> str:
+    """Return the first line of a parameter file that sets a matching parameter, or ""."""
     try:
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
@@ -313,6 +313,7 @@ def _line_about(parameter: str, path: Path) -> str:
 
 
 def _describe_other(library: str, environ: Mapping[str, str]) -> str:
+    """Describe the all-reduce algorithm of an MPI library other than Open MPI."""
     title = library.strip().splitlines()[0].strip() if library.strip() else "unknown MPI"
     for name in ("MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM", "I_MPI_ADJUST_ALLREDUCE"):
         if name in environ:

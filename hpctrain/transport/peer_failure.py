@@ -33,22 +33,22 @@ _READS_FROM_WORKER = "torch.multiprocessing.reductions"
 
 
 def is_lost_process(error: BaseException) -> bool:
-    """Return whether an exception, or one that it was raised from, reports a lost process. Local.
+    """Return whether an exception, or any of its causes, reports the loss of a process. Local.
 
-    A lost process is another rank that died or did not answer in time, or a DataLoader worker that
-    was killed.
+    A lost process is another rank that died or timed out, or a DataLoader worker that was killed.
     """
-    seen: set[int] = set()
+    visited: set[int] = set()
     cause: BaseException | None = error
-    while cause is not None and id(cause) not in seen:
+    while cause is not None and id(cause) not in visited:
         if _reports_loss(cause):
             return True
-        seen.add(id(cause))
+        visited.add(id(cause))
         cause = cause.__cause__
     return False
 
 
 def _reports_loss(error: BaseException) -> bool:
+    """Return whether this one exception, ignoring its causes, reports the loss of a process."""
     if isinstance(error, (ConnectionError, EOFError, FileNotFoundError)):
         frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
         return any(frame.f_globals.get("__name__") == _READS_FROM_WORKER for frame in frames)

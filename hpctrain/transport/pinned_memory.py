@@ -1,4 +1,4 @@
-"""Memory of the host that a GPU copies to and from by itself, and copies that nobody waits for."""
+"""Pinned host buffers, and asynchronous copies from a GPU to the host."""
 
 from __future__ import annotations
 
@@ -9,20 +9,22 @@ from torch import Tensor
 
 
 def host_buffer(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Uninitialised host memory for copies from and to `device`: pinned where that is a GPU."""
+    """Allocate an uninitialized host tensor, which is pinned if `device` is a GPU."""
     return torch.empty(tuple(shape), dtype=dtype, pin_memory=device.type == "cuda", device="cpu")
 
 
 def host_copy(values: Tensor, device: torch.device) -> Tensor:
-    """A copy on the host from which `device` can take it by itself."""
+    """Copy a tensor to host memory, pinned if `device` is a GPU, for a non-blocking transfer."""
     return host_buffer(values.shape, values.dtype, device).copy_(values)
 
 
 class HostCopy:
-    """A tensor on its way to the host, behind the work that makes it; a `Handle`. Local.
+    """Non-blocking device-to-host copy of a tensor, with the interface of a `Handle`. Local.
+
+    The copy is enqueued after the work that produces the tensor.
 
     Args:
-        values: On any device; on the CPU it is not copied.
+        values: A tensor on any device; a CPU tensor is not copied.
     """
 
     def __init__(self, values: Tensor) -> None:
@@ -36,15 +38,15 @@ class HostCopy:
             self._arrived.record(torch.cuda.current_stream(values.device))
 
     def test(self) -> bool:
-        """Whether the values have arrived; never waits."""
+        """Return whether the copy to the host has completed, without blocking."""
         return self._arrived is None or self._arrived.query()
 
     def wait(self) -> None:
-        """Block until they have."""
+        """Block until the copy to the host has completed."""
         if self._arrived is not None and not self._arrived.query():
             self._arrived.synchronize()
 
     def read(self) -> Tensor:
-        """The values on the host, which waits only if they have not arrived."""
+        """Return the host tensor, after waiting for the copy if it has not completed."""
         self.wait()
         return self._host

@@ -1,4 +1,4 @@
-"""A folder of this user's own in a place where others can make files too, such as /tmp."""
+"""Create a private directory safely inside a world-writable one, such as /tmp."""
 
 from __future__ import annotations
 
@@ -10,41 +10,41 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def private_folder(place: Path, name: str) -> Path:
-    """The same folder at each call: `place/name`, or `place/name-...` where that is taken. Local.
+def private_folder(parent: Path, name: str) -> Path:
+    """Create or reuse a directory that only this user can write to, and return it. Local.
 
-    A name that somebody else has taken is passed over, a link of whomever too: who makes a folder
-    first decides what lies in it, and where a link leads. So nothing that others prepare is read,
-    changed or deleted.
+    Every call returns the same directory: `parent/name`, or `parent/name-...` if that name is
+    taken. Another user's directory and any symbolic link are skipped, because whoever creates them
+    controls their content or target. So nothing that others prepared is read, changed or deleted.
 
     Args:
-        place: Made if it is missing.
-        name: Anybody may know it.
+        parent: The enclosing directory; it is created if missing.
+        name: The directory's name, which need not be secret.
 
     Raises:
-        OSError: the folder cannot be made, or the disk shows it as open to others.
+        OSError: The directory cannot be created, or the file system shows it as open to others.
     """
-    place.mkdir(parents=True, exist_ok=True)
-    folder = place / name
+    parent.mkdir(parents=True, exist_ok=True)
+    folder = parent / name
     with suppress(FileExistsError):
         folder.mkdir(mode=0o700)
     if is_private(folder):
         return folder
-    own = [other for other in sorted(place.glob(f"{name}-*")) if is_private(other)]
-    if own:
-        return own[0]
-    made = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=place))
-    if not is_private(made):  # as on a disk without owners
-        made.rmdir()
-        raise PermissionError(errno.EPERM, "others can write to every folder there", str(place))
-    return made
+    existing = [other for other in sorted(parent.glob(f"{name}-*")) if is_private(other)]
+    if existing:
+        return existing[0]
+    created = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=parent))
+    if not is_private(created):  # as on a disk without owners
+        created.rmdir()
+        raise PermissionError(errno.EPERM, "others can write to every folder there", str(parent))
+    return created
 
 
 def is_private(folder: Path) -> bool:
-    """Whether it is a real folder of this user that nobody else can write to. Local."""
+    """Return whether a path is a directory, not a link, that only this user can write to. Local."""
     try:
-        found = folder.lstat()
+        info = folder.lstat()
     except FileNotFoundError:
         return False
-    real = stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
-    return real and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    owned = stat.S_ISDIR(info.st_mode) and info.st_uid == os.geteuid()
+    return owned and not info.st_mode & (stat.S_IWGRP | stat.S_IWOTH)

@@ -1,7 +1,8 @@
-"""The address under which each node reaches rank 0, tried before anything depends on it.
+"""Find an address under which each node can reach rank 0 over TCP.
 
-A host's own name may lead to a network that the others are not on, or to nowhere. So rank 0 tells
-its name and the addresses of all its interfaces, and every node takes the first that answers.
+A host name may resolve to a network that the other nodes are not on, or not at all. So rank 0
+broadcasts its name and the addresses of all its interfaces, and every node uses the first one that
+accepts a connection.
 """
 
 from __future__ import annotations
@@ -16,67 +17,69 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.openmpi_tuning import inner_bridges
 
 HOST = "HPCTRAIN_HOST"
-"""Names rank 0's node, or its interface, for the others; a site's profile can set it."""
+"""Environment variable that gives rank 0's address or interface; a site profile can set it."""
 LOCAL = "127.0.0.1"
 _TRY_S = 2.0
 _ADDRESS_OF = 0x8915
-"""SIOCGIFADDR of Linux: asks for the address of a network interface."""
+"""The Linux ioctl request that returns the address of a network interface."""
 
 
 def reachable(comm: Communicator) -> tuple[str, str]:
-    """Collective. How this node reaches rank 0's.
+    """Find an address under which this node can connect to rank 0's node. Collective.
 
     Returns:
-        (address, problem): the address is "" where none answers; the problem is that of the first
-        such node, equal on all ranks, or "".
+        (address, problem). The address is "" if none works. The problem describes the first node
+        without an address, or is ""; it is identical on all ranks.
     """
     topology = comm.topology
     if topology.n_nodes == 1:
         return LOCAL, ""
     server = socket.create_server(("", 0), backlog=topology.n_nodes) if comm.rank == 0 else None
     with closing(server) if server else nullcontext():
-        place = (own_addresses(), server.getsockname()[1]) if server else None
-        addresses, port = comm.broadcast_json(place)
-        first = topology.ranks_on(topology.node_of[comm.rank])[0]
-        found = LOCAL if first == 0 else ""
-        if comm.rank == first != 0:
-            found = next((address for address in addresses if _answers(address, port)), "")
-        told = comm.allgather_json(found)
-    firsts = [topology.ranks_on(node)[0] for node in range(topology.n_nodes)]
-    lost = [topology.hosts[rank] for rank in firsts if not told[rank]]
-    problem = f"{lost[0]} cannot reach {' or '.join(addresses)} by TCP" if lost else ""
-    return told[first], problem
+        endpoint = (own_addresses(), server.getsockname()[1]) if server else None
+        addresses, port = comm.broadcast_json(endpoint)
+        leader = topology.ranks_on(topology.node_of[comm.rank])[0]
+        working = LOCAL if leader == 0 else ""
+        if comm.rank == leader != 0:
+            working = next((address for address in addresses if _answers(address, port)), "")
+        by_rank = comm.allgather_json(working)
+    failed = [topology.hosts[rank] for rank, *_ in topology.ranks_by_node if not by_rank[rank]]
+    problem = f"{failed[0]} cannot reach {' or '.join(addresses)} by TCP" if failed else ""
+    return by_rank[leader], problem
 
 
 def own_addresses(name: str | None = None) -> list[str]:
-    """Of this node, its name first; one alone where the user or the site names it. Local.
+    """Return this node's host name and IPv4 addresses, or only the one in HPCTRAIN_HOST. Local.
 
     Args:
-        name: What this node is called; None: its host name.
+        name: The name of this node, if it is not its host name.
     """
     interfaces = _interfaces()
-    if given := os.environ.get(HOST):
-        return [interfaces.get(given, given)]
-    without = {"lo", *inner_bridges()}
+    if configured := os.environ.get(HOST):
+        return [interfaces.get(configured, configured)]
+    excluded = {"lo", *inner_bridges()}
     return [
         name or socket.gethostname(),
-        *(at for interface, at in interfaces.items() if interface not in without),
+        *(address for interface, address in interfaces.items() if interface not in excluded),
     ]
 
 
 def _interfaces() -> dict[str, str]:
-    """Name -> IPv4 address."""
-    found = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
+    """Return the IPv4 address of each network interface, keyed by the interface's name."""
+    addresses = {}
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # it has no address
-                answer = fcntl.ioctl(asked, _ADDRESS_OF, struct.pack("256s", name.encode()))
-                found[name] = socket.inet_ntoa(answer[20:24])
-    return found
+                reply = fcntl.ioctl(sock, _ADDRESS_OF, struct.pack("256s", name.encode()))
+                addresses[name] = socket.inet_ntoa(reply[20:24])
+    return addresses
 
 
 def _answers(address: str, port: int) -> bool:
-    """Whether somebody listens there, and not on this node, which may have such an address too."""
+    """Return whether a remote host accepts a TCP connection at this address and port.
+
+    A connection to this node itself does not count, since it may have the same address.
+    """
     try:
         with socket.create_connection((address, port), timeout=_TRY_S) as peer:
             return bool(peer.getsockname()[0] != peer.getpeername()[0])

@@ -1,4 +1,7 @@
-"""Who waits for whom: the pure half of the stall watchdog."""
+"""Diagnose a stall from the ranks' heartbeats: which ranks wait, and for which others.
+
+This is the part of the stall watchdog that needs no threads and no communication.
+"""
 
 from __future__ import annotations
 
@@ -7,71 +10,74 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
+from hpctrain.transport.topology import name_ranks
+
 SILENT_BEATS = 4
-"""A rank whose heartbeat is so many intervals late does not answer."""
+"""Number of heartbeat intervals without a heartbeat after which a rank is unresponsive."""
 
 
 @dataclass(frozen=True)
 class RankPosition:
-    """Where one rank stands, as it says itself."""
+    """The step, phase and line of code that a rank reports in its heartbeat."""
 
     step: int
-    """-1 before the first one."""
+    """The training step, or -1 before the first one."""
     phase: str
-    """Of the step, such as "exchange"; before it, what the rank does: "reading the data"."""
+    """Phase of the step, such as "exchange", or a startup activity, such as "reading the data"."""
     bucket: int
-    """Bucket that is waited for, -1 when none."""
+    """Index of the gradient bucket being waited for, or -1."""
     idle_s: float
-    """Since this rank's main thread moved."""
+    """Seconds since the rank's main thread last made progress."""
     waits: bool
-    """Whether its main thread is inside a communication call."""
+    """True if the main thread is inside a communication call."""
     at: str
-    """Where its main thread is: file, line and function."""
+    """File, line and function that the main thread is executing."""
 
     @property
     def where(self) -> str:
-        """For a sentence about the rank."""
+        """The phase and step as a phrase for messages, such as "in exchange of step 7"."""
         if self.step < 0:
             return f"in the start ({self.phase})" if self.phase else "in the start"
         return f"in {self.phase} of step {self.step}"
 
     def encode(self) -> bytes:
-        """For the mailbox. Local."""
+        """Serialize the status as JSON bytes for a heartbeat message. Local."""
         return json.dumps(asdict(self)).encode()
 
     @staticmethod
     def decode(payload: bytes) -> RankPosition:
-        """The opposite of `encode`. Local."""
+        """Parse a status from the JSON bytes of a heartbeat message. Local."""
         return RankPosition(**json.loads(payload))
 
 
 @dataclass(frozen=True)
 class LastReport:
-    """The last place heard of a rank; `place` is None as long as it never spoke."""
+    """The latest status received from a rank, and its age."""
 
     place: RankPosition | None
+    """The status, or None if the rank has not sent one yet."""
     silent_s: float
-    """Since it was heard."""
+    """Seconds since the heartbeat was received."""
 
     @property
     def idle_s(self) -> float:
-        """How long the rank has not moved, at least; silence counts."""
+        """Seconds without known progress of the rank, including the age of its heartbeat."""
         return self.silent_s + (self.place.idle_s if self.place is not None else 0.0)
 
 
 @dataclass(frozen=True)
 class Stall:
-    """A run that does not move."""
+    """A detected stall of the run, with the message that describes it."""
 
     message: str
     longest_s: float
-    """How long it has stood still."""
+    """Seconds for which the run has made no progress."""
     key: tuple[object, ...]
-    """Equal as long as the same ranks stand at the same places."""
+    """Identity of the stall: it stays equal while the same ranks are stuck at the same points."""
 
 
 def classify(
-    heard: Sequence[LastReport],
+    heartbeats: Sequence[LastReport],
     *,
     hosts: Sequence[str],
     bucket_names: Sequence[str],
@@ -79,83 +85,66 @@ def classify(
     heartbeat_s: float,
     own_pace: bool = False,
 ) -> Stall | None:
-    """Say who waits, in what and since when, and who is missing. Local, pure.
+    """Detect a stall from the ranks' heartbeats, and name the waiting and missing ranks. Local.
 
-    Missing are ranks that do not answer, ranks that are not inside a communication call, and
-    ranks that wait in an earlier step or bucket than others.
+    A rank is missing if it is unresponsive, is not inside a communication call, or waits in an
+    earlier step or bucket than others.
 
     Returns:
-        None while some rank has moved within `warn_s`; where ranks go at their `own_pace`, while
-        every rank has that does not wait for others. Before the first step one may stand still for
-        what another makes, such as a file.
+        None while some rank has made progress within `warn_s`. In `asynchronous` training, every
+        rank that is not waiting for others must have made progress, but only from the first step
+        on: before it, a rank may be idle while another one prepares something, such as a file.
     """
-    silent = [one.silent_s > SILENT_BEATS * heartbeat_s for one in heard]
+    silent = [beat.silent_s > SILENT_BEATS * heartbeat_s for beat in heartbeats]
     waits = {
-        rank: one.place
-        for rank, one in enumerate(heard)
-        if one.place is not None and one.place.waits and not silent[rank]
+        rank: beat.place
+        for rank, beat in enumerate(heartbeats)
+        if beat.place is not None and beat.place.waits and not silent[rank]
     }
-    still_s = min(one.idle_s for one in heard)
-    if own_pace and any(one.place is not None and one.place.step >= 0 for one in heard):
-        busy = [one.idle_s for rank, one in enumerate(heard) if rank not in waits]
-        still_s = max([still_s, *busy])
-    if still_s < warn_s:
+    stalled_s = min(beat.idle_s for beat in heartbeats)
+    if own_pace and any(beat.place is not None and beat.place.step >= 0 for beat in heartbeats):
+        busy = [beat.idle_s for rank, beat in enumerate(heartbeats) if rank not in waits]
+        stalled_s = max([stalled_s, *busy])
+    if stalled_s < warn_s:
         return None
-    still = [rank for rank, one in enumerate(heard) if one.idle_s >= warn_s]
-    furthest = max(((waits[r].step, waits[r].bucket) for r in still if r in waits), default=None)
+    stalled = [rank for rank, beat in enumerate(heartbeats) if beat.idle_s >= warn_s]
+    furthest = max(((waits[r].step, waits[r].bucket) for r in stalled if r in waits), default=None)
     waiting: dict[tuple[str, int], list[int]] = defaultdict(list)
     missing: list[int] = []
-    for rank in still:
-        place = waits.get(rank)
-        if place is not None and (place.step, place.bucket) == furthest:
-            waiting[place.where, place.bucket].append(rank)
+    for rank in stalled:
+        status = waits.get(rank)
+        if status is not None and (status.step, status.bucket) == furthest:
+            waiting[status.where, status.bucket].append(rank)
         else:
             missing.append(rank)
 
-    lines = [f"no progress for {still_s:.0f} s"]
-    if len(still) < len(heard):
-        lines[0] += f" on {len(still)} of {len(heard)} ranks"
+    lines = [f"no progress for {stalled_s:.0f} s"]
+    if len(stalled) < len(heartbeats):
+        lines[0] += f" on {len(stalled)} of {len(heartbeats)} ranks"
     for (where, bucket), ranks in waiting.items():
-        since_s = max(heard[rank].idle_s for rank in ranks)
-        lines.append(
-            f"  {_ranks(ranks)} {where}{_bucket(bucket, bucket_names)} for {since_s:.0f} s"
-        )
+        since_s = max(heartbeats[rank].idle_s for rank in ranks)
+        position = where + _bucket(bucket, bucket_names)
+        lines.append(f"  waiting: {name_ranks(ranks)} {position} for {since_s:.0f} s")
     if missing and waiting:
-        lines[0] += f": {_count(waiting)} rank(s) wait for {len(missing)}"
-    lines += [f"  {_describe(rank, heard[rank], silent[rank], hosts)}" for rank in missing]
+        lines[0] += f": {len(stalled) - len(missing)} rank(s) wait for {len(missing)}"
+    lines += [f"  {_describe(rank, heartbeats[rank], silent[rank], hosts)}" for rank in missing]
     if not missing:
-        lines.append("  no rank is missing: the network or the library that moves it stands still")
-    elif not waiting and len(heard) > 1:
+        lines.append("  no rank is missing: the network or the communication library has stalled")
+    elif not waiting and len(heartbeats) > 1:
         lines.append("  no rank is seen waiting for another")
-    key = (tuple(missing), tuple((place, tuple(ranks)) for place, ranks in waiting.items()))
-    return Stall("\n".join(lines), still_s, key)
+    key = (tuple(missing), tuple((status, tuple(ranks)) for status, ranks in waiting.items()))
+    return Stall("\n".join(lines), stalled_s, key)
 
 
-def _describe(rank: int, heard: LastReport, silent: bool, hosts: Sequence[str]) -> str:
-    who = f"{'missing: ' if len(hosts) > 1 else ''}rank {rank} ({hosts[rank]})"
-    place = heard.place
-    if place is None:
-        return f"{who} has not answered since the start, {heard.silent_s:.0f} s ago"
+def _describe(rank: int, beat: LastReport, silent: bool, hosts: Sequence[str]) -> str:
+    label = f"{'missing: ' if len(hosts) > 1 else ''}rank {rank} ({hosts[rank]})"
+    status = beat.place
+    if status is None:
+        return f"{label} has not answered since the start, {beat.silent_s:.0f} s ago"
     if silent:
-        return f"{who} does not answer since {heard.silent_s:.0f} s; last seen {place.where}"
-    return f"{who} {place.where} for {heard.idle_s:.0f} s, at {place.at}"
+        return f"{label} does not answer since {beat.silent_s:.0f} s; last seen {status.where}"
+    return f"{label} {status.where} for {beat.idle_s:.0f} s, at {status.at}"
 
 
 def _bucket(bucket: int, names: Sequence[str]) -> str:
     return f", bucket {bucket} ({names[bucket]})" if 0 <= bucket < len(names) else ""
-
-
-def _count(waiting: dict[tuple[str, int], list[int]]) -> int:
-    return sum(len(ranks) for ranks in waiting.values())
-
-
-def _ranks(ranks: Sequence[int]) -> str:
-    """Such as "waiting: ranks 0, 2-5"."""
-    runs: list[list[int]] = []
-    for rank in ranks:
-        if runs and rank == runs[-1][-1] + 1:
-            runs[-1].append(rank)
-        else:
-            runs.append([rank])
-    shown = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
-    return f"waiting: rank{'s' if len(ranks) > 1 else ''} {shown}"

@@ -95,6 +95,7 @@ def _outwards(frame: FrameType | None) -> list[FrameType]:
 
 
 def _describe(stack: Sequence[FrameType]) -> tuple[bool, str]:
+    """Return whether a stack is inside a communication call, and its most informative line."""
     waits = False
     callers: list[FrameType] = []
     for frame in stack:

@@ -1,6 +1,6 @@
-"""Which rank lives on which node, and what each algorithm sends between them. Pure.
+"""The placement of ranks on nodes, and the bytes that each collective sends between them.
 
-Ranks of a node need not be contiguous and nodes may hold different numbers of ranks.
+The ranks of a node need not be contiguous, and nodes may hold different numbers of ranks.
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ from functools import cached_property
 
 @dataclass(frozen=True)
 class Topology:
-    """The nodes of a communicator's ranks. All methods are local and equal on every rank.
+    """The mapping of a communicator's ranks to nodes and host names.
 
-    Bytes come as (intra, inter): sent to a rank on the sender's node, and to another node.
+    All methods are local and give the same result on every rank. Byte counts are returned as
+    (intra-node, inter-node).
     """
 
     node_of: tuple[int, ...]
-    """Rank -> node number; nodes are numbered by first appearance."""
+    """The node number of each rank; nodes are numbered by first appearance."""
     hosts: tuple[str, ...]
-    """Rank -> host name."""
+    """The host name of each rank."""
 
     def __post_init__(self) -> None:
         if not self.node_of or len(self.node_of) != len(self.hosts):
@@ -37,7 +38,10 @@ class Topology:
 
     @staticmethod
     def from_labels(labels: Sequence[Hashable], hosts: Sequence[str] | None = None) -> Topology:
-        """Ranks with equal labels share a node; hosts default to node0, node1, ..."""
+        """Build a topology in which ranks with equal labels share a node.
+
+        Host names default to node0, node1, ...
+        """
         node_of = numbered(labels)
         return Topology(node_of, tuple(hosts or (f"node{node}" for node in node_of)))
 
@@ -49,113 +53,137 @@ class Topology:
     @property
     def n_nodes(self) -> int:
         """Number of nodes."""
-        return len(self._ranks_by_node)
+        return len(self.ranks_by_node)
 
     @cached_property
-    def _ranks_by_node(self) -> tuple[tuple[int, ...], ...]:
+    def ranks_by_node(self) -> tuple[tuple[int, ...], ...]:
+        """The ranks on each node, in ascending order."""
         ranks: list[list[int]] = [[] for _ in range(max(self.node_of) + 1)]
         for rank, node in enumerate(self.node_of):
             ranks[node].append(rank)
         return tuple(map(tuple, ranks))
 
     def ranks_on(self, node: int) -> tuple[int, ...]:
-        """The ranks of a node, ascending."""
-        return self._ranks_by_node[node]
+        """Return the ranks on a node, in ascending order."""
+        return self.ranks_by_node[node]
 
     @cached_property
     def local_ranks(self) -> tuple[int, ...]:
-        """Rank -> its number among the ranks of its node, from 0."""
+        """The local rank of each rank: its index among the ranks of its node."""
         return ranks_in(self.node_of)
 
     def local_rank(self, rank: int) -> int:
-        """A rank's number among the ranks of its node, from 0."""
+        """Return a rank's index among the ranks of its node, starting at 0."""
         return self.local_ranks[rank]
 
     def same_node(self, a: int, b: int) -> bool:
-        """Whether two ranks share a node."""
+        """Return whether two ranks are on the same node."""
         return self.node_of[a] == self.node_of[b]
 
     def subset(self, ranks: Sequence[int]) -> Topology:
-        """The topology of some ranks, which become ranks 0, 1, ... in the order given."""
+        """Return the topology of the given ranks, renumbered 0, 1, ... in that order."""
         return Topology.from_labels(
             [self.node_of[rank] for rank in ranks], [self.hosts[rank] for rank in ranks]
         )
 
     def describe(self) -> str:
-        """For people, such as "4 ranks on 2 nodes (2+2)"."""
-        counts = [str(len(self.ranks_on(node))) for node in range(self.n_nodes)]
+        """Return a human-readable summary, such as "4 ranks on 2 nodes (2+2)"."""
+        counts = [str(len(ranks)) for ranks in self.ranks_by_node]
         shown = counts if len(counts) <= 8 else [*counts[:7], "..."]
         per_node = f" ({'+'.join(shown)})" if self.n_nodes > 1 else ""
-        return f"{_count(self.size, 'rank')} on {_count(self.n_nodes, 'node')}{per_node}"
+        return (
+            f"{format_count(self.size, 'rank')} on {format_count(self.n_nodes, 'node')}{per_node}"
+        )
 
     def broadcast_route(self, rank: int, root: int) -> tuple[int | None, tuple[int, ...]]:
-        """From whom `rank` takes a broadcast and to whom it passes each segment on.
+        """Return the rank that `rank` receives a broadcast from, and the ranks it forwards it to.
 
-        One rank per node (the root on its own, the first elsewhere) forms a chain over the nodes;
-        inside each node a chain starts at that rank. So the buffer crosses each node's link once.
+        One leader per node (the root on its node, the first rank elsewhere) forms a chain across
+        the nodes, and within each node a chain starts at the leader. So the buffer crosses each
+        node's link once.
 
         Returns:
-            (source, destinations): source is None at the root; the next node comes first.
+            (source, destinations). The source is None at the root; the next node comes first.
         """
-        first = self.node_of[root]
+        root_node = self.node_of[root]
 
-        def head(place: int) -> int:
-            """Of the node that is so many nodes behind the root's."""
-            return self.ranks_on((first + place) % self.n_nodes)[0] if place else root
+        def leader_at(hop: int) -> int:
+            """Return the leader of the node that is `hop` nodes after the root's."""
+            return self.ranks_on((root_node + hop) % self.n_nodes)[0] if hop else root
 
-        place = (self.node_of[rank] - first) % self.n_nodes
-        own = head(place)
-        inside = [own, *(other for other in self.ranks_on(self.node_of[rank]) if other != own)]
-        at = inside.index(rank)
+        hop = (self.node_of[rank] - root_node) % self.n_nodes
+        leader = leader_at(hop)
+        chain = [leader, *(other for other in self.ranks_on(self.node_of[rank]) if other != leader)]
+        index = chain.index(rank)
         destinations = []
-        if rank == own and place + 1 < self.n_nodes:
-            destinations.append(head(place + 1))
-        if at + 1 < len(inside):
-            destinations.append(inside[at + 1])
+        if rank == leader and hop + 1 < self.n_nodes:
+            destinations.append(leader_at(hop + 1))
+        if index + 1 < len(chain):
+            destinations.append(chain[index + 1])
         if rank == root:
             return None, tuple(destinations)
-        return (head(place - 1) if rank == own else inside[at - 1]), tuple(destinations)
+        return (leader_at(hop - 1) if rank == leader else chain[index - 1]), tuple(destinations)
 
     def to_peer_bytes(self, rank: int, peer: int, nbytes: int) -> tuple[int, int]:
-        """`nbytes` from `rank` to `peer`; nothing when they are the same rank."""
+        """Split a message's bytes into (intra-node, inter-node); both are 0 if sent to oneself."""
         if peer == rank:
             return 0, 0
         return (nbytes, 0) if self.same_node(rank, peer) else (0, nbytes)
 
     def ring_bytes(self, rank: int, nbytes: int) -> tuple[int, int]:
-        """What `rank` sends in a ring all-reduce of `nbytes`: 2(P-1)/P of it, to the next rank."""
+        """Return the bytes that `rank` sends in a ring all-reduce: 2(P-1)/P of `nbytes`.
+
+        They all go to the next rank.
+        """
         size = self.size
         return self.to_peer_bytes(rank, (rank + 1) % size, 2 * (size - 1) * nbytes // size)
 
     def gather_bytes(self, rank: int, parts: Sequence[int]) -> tuple[int, int]:
-        """What `rank` sends in a ring all-gather of `parts` (bytes of each rank's contribution).
+        """Return the bytes that `rank` sends in a ring all-gather of parts of the given sizes.
 
-        Every part passes it on its way to the next rank, except that rank's own.
+        It forwards every part to the next rank, except that rank's own.
         """
         successor = (rank + 1) % self.size
         return self.to_peer_bytes(rank, successor, sum(parts) - parts[successor])
 
     def alltoall_bytes(self, rank: int, slice_bytes: int) -> tuple[int, int]:
-        """What `rank` sends in an all-to-all with equal slices: one to each other rank."""
-        mates = len(self.ranks_on(self.node_of[rank])) - 1
-        return mates * slice_bytes, (self.size - 1 - mates) * slice_bytes
+        """Return the bytes that `rank` sends in an all-to-all: one slice to each other rank."""
+        peers = len(self.ranks_on(self.node_of[rank])) - 1
+        return peers * slice_bytes, (self.size - 1 - peers) * slice_bytes
 
 
 def numbered(labels: Sequence[Hashable]) -> tuple[int, ...]:
-    """Label -> number, by first appearance. Local."""
+    """Replace each label by a number 0, 1, ..., assigned in order of first appearance. Local."""
     numbers: dict[Hashable, int] = {}
     return tuple(numbers.setdefault(label, len(numbers)) for label in labels)
 
 
 def ranks_in(groups: Sequence[int]) -> tuple[int, ...]:
-    """Member -> how many before it have the same number. Local."""
-    found: Counter[int] = Counter()
+    """Return each rank's index within its group, given each rank's group number. Local."""
+    counts: Counter[int] = Counter()
     ranks = []
     for group in groups:
-        ranks.append(found[group])
-        found[group] += 1
+        ranks.append(counts[group])
+        counts[group] += 1
     return tuple(ranks)
 
 
-def _count(number: int, noun: str) -> str:
+def name_ranks(ranks: Sequence[int]) -> str:
+    """Format ascending rank numbers as "rank 3" or "ranks 0-2, 5". Local."""
+    return f"rank{'' if len(ranks) == 1 else 's'} {fold(ranks)}"
+
+
+def fold(numbers: Sequence[int]) -> str:
+    """Format ascending integers with consecutive ones as ranges, such as "0-2, 5". Local."""
+    spans: list[list[int]] = []
+    for number in numbers:
+        if spans and number == spans[-1][1] + 1:
+            spans[-1][1] = number
+        else:
+            spans.append([number, number])
+    return ", ".join(str(a) if a == b else f"{a}-{b}" for a, b in spans)
+
+
+def format_count(number: int, noun: str) -> str:
+    """Format a number with a singular or plural noun, such as "2 nodes". Local."""
     return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -1,15 +1,16 @@
-"""The stall watchdog: names the ranks that wait and the ranks they wait for.
+"""Stall watchdog that reports which ranks are waiting, and for which other ranks.
 
-A thread on every rank tells rank 0 now and then where its main thread stands; rank 0 compares and
-speaks once per stall. Rank 0 answers everybody, so a rank that stands still and hears nothing from
-rank 0 speaks for itself. A rank's place is taken from its Python stack (`stacks.py`).
+A thread on every rank periodically sends rank 0 a heartbeat with the position of its main thread,
+read from its Python stack (`thread_stacks.py`). Rank 0 compares the positions and reports each
+stall once. It also sends a heartbeat to every rank, so a stalled rank that gets none from rank 0
+reports for itself.
 
-A rank whose heartbeat stays away is stopped, frozen or cut off. Once training has begun, that ends
-all ranks with code 71, which job scripts retry. The heartbeat needs the GIL, so one native call
-that holds the GIL for as long looks the same.
+A rank without heartbeats is stopped, frozen or cut off. Once training has begun, that aborts all
+ranks with exit code 71, which job scripts retry. The heartbeat needs the GIL, so a native call that
+holds the GIL for as long has the same effect.
 
-Before its first step a rank reads, compiles and connects. That may take hours without a `beat`, so
-there a rank moves as long as it reads or computes at all (`activity.py`).
+Before its first step a rank reads, compiles and connects. That may take hours without a call of
+`mark_progress`, so there any reading or computing counts as progress (`io_activity.py`).
 """
 
 from __future__ import annotations
@@ -40,42 +41,43 @@ from hpctrain.units import seconds
 log = logging.getLogger(__name__)
 
 HEARTBEAT_TIMEOUT = "HPCTRAIN_HEARTBEAT_TIMEOUT"
-"""The variable that sets how long a rank's process may not answer; 0 means without limit."""
+"""Environment variable that sets how long a rank may be unresponsive; 0 means no limit."""
 _HEARTBEAT_TIMEOUT_S = 90.0
 
 _GOODBYE = b"bye"
 _GOODBYE_PATIENCE_S = 2.0
 _ABORT_S = 30.0
-"""After so long this rank ends by itself: the log that is to be closed may lie where all hangs."""
+"""Time after which an aborting rank exits by itself, in case its log is on a hung file system."""
 _JOIN_S = 5.0
 """Longest wait for the thread, which may be blocked in a report or in the abort."""
 _ACTIVE: WeakSet[Watchdog] = WeakSet()
 
 
 def silence_all() -> None:
-    """End the threads of all watchdogs, which must not use MPI after MPI_Finalize. Local."""
+    """Stop the threads of all watchdogs, which must not call MPI after MPI_Finalize. Local."""
     for watchdog in list(_ACTIVE):
         watchdog.silence()
 
 
 class Watchdog:
-    """Watches over the ranks of `comm`. Collective to make and to close; `beat` is local.
+    """Background thread that detects stalled or unresponsive ranks, reports them, and can abort.
 
-    Make it in the thread whose progress is watched. It is silent for ever where threads may not
-    share MPI; `note` then says so.
+    Create it in the thread whose progress it monitors. Creating and closing it are collective.
+    Without MPI_THREAD_MULTIPLE it is disabled, and `note` gives the reason.
 
     Args:
-        comm: The ranks; the watchdog works on a duplicate, and its own bytes are not counted.
-        bucket_names: What buckets hold, by index.
-        warn_s: Report once the run has stood still so long.
-        abort_s: End all ranks with code 70 after so long; None: never.
-        report: Takes the message; on rank 0, or where rank 0 does not answer on every rank.
-        abort: Ends all ranks with an exit code (`mpi.guard().abort`).
-        heartbeat_s: Interval between reports to rank 0.
-        bucket: Tells the bucket that is waited for (a reducer's `current`); called by the thread.
-        own_pace: Whether some ranks train on while another stands still.
-        start: Says what this rank does before its first `beat`, such as "reading the data". What it
-            reads and computes until then counts as moving, and a single rank is watched, too.
+        comm: The ranks. The watchdog works on a duplicate, and its bytes are not counted.
+        bucket_names: The names of the gradient buckets, by index.
+        warn_s: Report a stall after this long without progress.
+        abort_s: Abort all ranks with exit code 70 after this long; None means never.
+        report: Receives the message, on rank 0, or on every rank if rank 0 is unresponsive.
+        abort: Aborts all ranks with an exit code, as `AbortGuard.abort` does.
+        heartbeat_s: Interval between heartbeats.
+        bucket: Returns the index of the bucket being waited for; called by the watchdog thread.
+        asynchronous: True if some ranks keep training while another one is stalled.
+        startup_phase: Returns what this rank is doing before its first step, such as "reading the
+            data". If given, reading and computing count as progress until then, and a single
+            rank is monitored too.
 
     Raises:
         UsageError: HPCTRAIN_HEARTBEAT_TIMEOUT is not a duration.
@@ -133,7 +135,10 @@ class Watchdog:
         _ACTIVE.add(self)
 
     def judge_by(self, warn_s: float, abort_s: float | None) -> None:
-        """Set other limits. Without `abort_s` the watchdog never ends the run. Local."""
+        """Set the stall times for warning and aborting. Without `abort_s` it never aborts.
+
+        Local.
+        """
         self._warn_s, self._abort_s = warn_s, abort_s
         if abort_s is None:
             self._heartbeat_timeout_s = None
@@ -141,38 +146,42 @@ class Watchdog:
     def expect_steps(
         self, bucket_names: Sequence[str], bucket: Callable[[], int], *, own_pace: bool
     ) -> None:
-        """Local. What is known only shortly before the first step; as for a new watchdog."""
+        """Set the bucket names, bucket callback and training mode before the first step. Local."""
         self._bucket_names, self._bucket, self._own_pace = tuple(bucket_names), bucket, own_pace
 
-    def beat(self, step: int, phase: str, detail: int = -1) -> None:
-        """Say where the loop is; costs a few attribute stores. Local.
+    def beat(self, step: int, phase: str, bucket_index: int = -1) -> None:
+        """Note that the training loop has reached a step and phase; this is very cheap. Local.
 
         Args:
-            step: Steps done.
-            phase: A word for people: "compute", "exchange", ...
-            detail: Bucket index, where the loop knows it.
+            step: Number of completed steps.
+            phase: Name of the phase for messages, such as "compute" or "exchange".
+            bucket_index: The current gradient bucket, if the loop knows it.
         """
-        self._step, self._phase, self._detail = step, phase, detail
+        self._step, self._phase, self._detail = step, phase, bucket_index
         self._moved_at_s = time.monotonic()
 
     def enter(self, phase: str) -> None:
-        """Report another phase of the present step, as `beat` does. Local."""
+        """Note that the training loop has entered another phase of the current step. Local."""
         self.beat(max(self._step, 0), phase)
 
     def close(self) -> None:
-        """Collective, but waits only briefly for ranks that do not come. End the thread.
+        """Stop the watchdog thread, and receive the heartbeats that are still in flight.
 
-        After `silence` it is local.
+        Collective, but waits only briefly for ranks that do not call it. After `stop_locally` it is
+        local.
         """
         if self._thread is not None:
-            silent = self._stop.is_set()
+            stopped = self._stop.is_set()
             self._end_thread()
             self._thread = None
-            if not silent:
+            if not stopped:
                 self._say_goodbye()
 
     def silence(self) -> None:
-        """End the thread without waiting for other ranks, as after an exception. Local."""
+        """Stop the watchdog thread without waiting for other ranks, as after an exception.
+
+        Local.
+        """
         self._end_thread()
 
     def _end_thread(self) -> None:
@@ -181,27 +190,28 @@ class Watchdog:
             self._thread.join(_JOIN_S)
 
     def _watch(self) -> None:
-        looked_s = time.monotonic()
+        """Exchange heartbeats and check for stalls until stopped. Runs in the watchdog thread."""
+        polled_s = time.monotonic()
         while not self._stop.wait(self._heartbeat_s):
-            asleep_s = time.monotonic() - looked_s - self._heartbeat_s
+            asleep_s = time.monotonic() - polled_s - self._heartbeat_s
             if asleep_s > SILENT_BEATS * self._heartbeat_s:
                 self._leave_out(asleep_s)
-            looked_s = time.monotonic()
-            place = self._place()
-            if self._ends_at_first_step and place.step >= 0:
-                return  # from its first step on nobody waits for it
+            polled_s = time.monotonic()
+            status = self._place()
+            if self._ends_at_first_step and status.step >= 0:
+                return  # a single rank is monitored only during startup
             if self._comm.rank == 0:
-                self._places[0] = (place, time.monotonic())
+                self._places[0] = (status, time.monotonic())
                 for rank in range(1, self._comm.size):
                     self._post(rank, b"")
             else:
-                self._post(0, place.encode())
+                self._post(0, status.encode())
             if self._comm.size > 1:
                 self._receive()
-            if place.step >= 0 and (lost := self._unresponsive()):
+            if status.step >= 0 and (lost := self._unresponsive()):
                 self._end(EXIT_PROCESS_LOST, lost)
             else:
-                self._judge(self._everyone() if self._comm.rank == 0 else self._only_me(place))
+                self._judge(self._everyone() if self._comm.rank == 0 else self._only_me(status))
 
     def _unresponsive(self) -> str | None:
         """Return a message that names the ranks whose heartbeat has timed out, if there are any."""
@@ -210,34 +220,35 @@ class Watchdog:
         rank, now_s = self._comm.rank, time.monotonic()
         limit_s = max(self._heartbeat_timeout_s, SILENT_BEATS * self._heartbeat_s)
         if rank == 0:
-            heard_at_s = {other: at_s for other, (_, at_s) in enumerate(self._places) if other}
+            beat_at_s = {other: at_s for other, (_, at_s) in enumerate(self._places) if other}
         else:
-            heard_at_s = {0: self._heard_root_at_s}
+            beat_at_s = {0: self._heard_root_at_s}
             limit_s += 3 * self._heartbeat_s * (rank > 1)  # rank 1 reports it for all
         lost = [
             f"rank {other} ({self._comm.topology.hosts[other]})"
-            for other, at_s in heard_at_s.items()
+            for other, at_s in beat_at_s.items()
             if now_s - at_s >= limit_s and other not in self._departed
         ]
         if not lost:
             return None
-        more = f" and {len(lost) - 4} more" if len(lost) > 4 else ""
+        suffix = f" and {len(lost) - 4} more" if len(lost) > 4 else ""
         return (
-            f"no heartbeat for {limit_s:.0f} s from {', '.join(lost[:4])}{more}: ending all ranks; "
-            "the run can resume from its last checkpoint. If the process was only busy in one long "
-            f"native call, allow more time: {HEARTBEAT_TIMEOUT}=30m"
+            f"no heartbeat for {limit_s:.0f} s from {', '.join(lost[:4])}{suffix}: ending all "
+            "ranks; the run can resume from its last checkpoint. If the process was only busy in "
+            f"one long native call, allow more time: {HEARTBEAT_TIMEOUT}=30m"
         )
 
     def _leave_out(self, asleep_s: float) -> None:
-        """This process was suspended, as schedulers do it with whole jobs: nobody stood still."""
+        """Exclude from all timeouts the time for which a scheduler had suspended the job."""
         self._moved_at_s = min(self._moved_at_s + asleep_s, time.monotonic())
         self._heard_root_at_s += asleep_s
-        self._places = [(place, at_s + asleep_s) for place, at_s in self._places]
+        self._places = [(status, at_s + asleep_s) for status, at_s in self._places]
 
     def _everyone(self) -> Stall | None:
+        """Return the stall that the heartbeats of all ranks show, or None. Runs on rank 0."""
         now_s = time.monotonic()
         return classify(
-            [LastReport(place, now_s - at_s) for place, at_s in self._places],
+            [LastReport(status, now_s - at_s) for status, at_s in self._places],
             hosts=self._comm.topology.hosts,
             bucket_names=self._bucket_names,
             warn_s=self._warn_s,
@@ -245,19 +256,20 @@ class Watchdog:
             own_pace=self._own_pace,
         )
 
-    def _only_me(self, place: RankPosition) -> Stall | None:
-        """Rank 0 speaks for all as long as it answers."""
+    def _only_me(self, status: RankPosition) -> Stall | None:
+        """Return this rank's stall if rank 0, which normally reports it, is unresponsive."""
         silent_s = time.monotonic() - self._heard_root_at_s
-        if silent_s <= SILENT_BEATS * self._heartbeat_s or place.idle_s < self._warn_s:
+        if silent_s <= SILENT_BEATS * self._heartbeat_s or status.idle_s < self._warn_s:
             return None
         message = (
-            f"no progress for {place.idle_s:.0f} s\n"
-            f"  this rank {self._comm.rank} is {place.where}, at {place.at}\n"
+            f"no progress for {status.idle_s:.0f} s\n"
+            f"  this rank {self._comm.rank} is {status.where}, at {status.at}\n"
             f"  rank 0 ({self._comm.topology.hosts[0]}) does not answer since {silent_s:.0f} s"
         )
-        return Stall(message, place.idle_s, (place.step, place.phase))
+        return Stall(message, status.idle_s, (status.step, status.phase))
 
     def _judge(self, stall: Stall | None) -> None:
+        """Report a stall, or abort all ranks if it has lasted for `abort_s`."""
         if stall is None:
             self._last_key = None
         elif self._abort_s is not None and stall.longest_s >= self._abort_s:
@@ -283,12 +295,13 @@ class Watchdog:
         self._stop.set()
 
     def _place(self) -> RankPosition:
+        """Return the main thread's step, phase, idle time and line of code for a heartbeat."""
         step, phase = self._step, self._phase
         waits, at = locate(self._main, uses_ddp=self._uses_ddp)
         waits = waits and self._comm.size > 1
         if step < 0:
             phase = self._doing()
-            if self._activity.seen() and not waits:  # who waits may take a whole processor for it
+            if self._activity.seen() and not waits:  # waiting in MPI may spin on a CPU
                 self._moved_at_s = time.monotonic()
         bucket = self._bucket()
         return RankPosition(
@@ -315,9 +328,9 @@ class Watchdog:
                 self._heard_root_at_s = now_s
 
     def _say_goodbye(self) -> None:
-        """Take what is still on the way: MPI libraries complain about messages nobody received.
+        """Exchange final messages, since MPI libraries complain about unreceived ones.
 
-        Never hangs: while an exception unwinds, the others do not come here.
+        It has a timeout, because the other ranks do not get here while an exception unwinds.
         """
         partners = range(1, self._comm.size) if self._comm.rank == 0 else range(1)
         for rank in partners:
@@ -329,14 +342,14 @@ class Watchdog:
 
 
 def _heartbeat_timeout_s() -> float | None:
-    """Return the seconds for which a rank may not answer, or None for no limit. Local."""
-    given = os.environ.get(HEARTBEAT_TIMEOUT) or _HEARTBEAT_TIMEOUT_S
+    """Return the heartbeat timeout in seconds from the environment, or None for no limit. Local."""
+    value = os.environ.get(HEARTBEAT_TIMEOUT) or _HEARTBEAT_TIMEOUT_S
     try:
-        limit_s = seconds(given)
+        limit_s = seconds(value)
     except ValueError:
         limit_s = -1.0
     if not limit_s >= 0:
         raise UsageError(
-            f"{HEARTBEAT_TIMEOUT}={given}: give a duration such as 90 or 30m, or 0 for no limit"
+            f"{HEARTBEAT_TIMEOUT}={value}: give a duration such as 90 or 30m, or 0 for no limit"
         )
     return limit_s or None

@@ -1,6 +1,6 @@
-"""The sockets over which worker processes hand over data. Their names are paths in TMPDIR.
+"""Check that TMPDIR is short enough for the Unix sockets of DataLoader worker processes.
 
-The system takes 107 letters. PyTorch's loader stands still for ever where they do not suffice.
+A socket path may have 107 characters. PyTorch's DataLoader hangs forever if it is longer.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from multiprocessing import util
 from hpctrain.errors import BackendError
 
 MOST_LETTERS = 107 - len("/pymp-12345678/listener-12345678")
-"""Of TMPDIR."""
+"""The longest TMPDIR that leaves enough characters for a worker's socket name."""
 
 
 def tmpdir_letters() -> int:
-    """Local. How many TMPDIR has; 0 where Python takes another folder if they are too many."""
+    """Return the length of the TMPDIR path, or 0 if Python itself avoids a long one. Local."""
     if hasattr(util, "_get_base_temp_dir"):  # in newer versions
         return 0
     return len(os.fsencode(tempfile.gettempdir()))
 
 
 def require_short_tmpdir() -> None:
-    """Local, before worker processes start.
+    """Check that TMPDIR is short enough for DataLoader workers, before they start. Local.
 
     Raises:
-        BackendError: they could not hand over anything.
+        BackendError: The workers could not open their sockets.
     """
-    if (letters := tmpdir_letters()) > MOST_LETTERS:
+    if (length := tmpdir_letters()) > MOST_LETTERS:
         raise BackendError(
-            f"TMPDIR has {letters} letters, and worker processes, whose sockets lie there, take at "
+            f"TMPDIR has {length} characters, but the sockets of DataLoader workers allow at "
             f"most {MOST_LETTERS}: export TMPDIR=$(mktemp -d /tmp/XXXXXX), or read without workers"
         )

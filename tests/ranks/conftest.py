@@ -2,7 +2,7 @@
 
     tools/launch 2 -- .venv/bin/python -m pytest tests/ranks
 
-Every rank runs every test. After each one the ranks tell each other how it went, on a communicator
+Every rank runs every test. After each one the ranks exchange its outcome, on a communicator
 of their own, so that a failure anywhere is reported by rank 0 and the next test starts aligned. If
 a rank fails while another still waits for it inside the test, or if a test takes too long, all
 ranks print their stacks and end together; nothing hangs. Only rank 0 prints pytest's report.
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator
 
 LIMIT_S = 120.0
-"""How long one test may take."""
+"""Timeout of one test."""
 GRACE_S = 10.0
-"""How long a rank that failed waits for the others to come out of the same test."""
+"""Time that a failed rank waits for the others to finish the same test."""
 START_S = 60.0
-"""How long ranks wait for each other at the start, after collection and at the end."""
+"""Timeout for the ranks to synchronize at the start, after collection and at the end."""
 STAGGER_S = 0.2
-"""Between the stacks of two ranks, so that their lines do not mix."""
+"""Delay between the stack dumps of two ranks, so that their lines do not mix."""
 EXIT_FAILED = 1
 EXIT_DEADLOCK = 99
 DUMP_SIGNAL = signal.SIGRTMIN + 8
@@ -50,7 +50,7 @@ RUNNER = pytest.StashKey["Runner"]()
 
 
 class Runner:
-    """What one rank knows of the others."""
+    """The pytest plugin that runs each test on all ranks and merges their outcomes."""
 
     def __init__(self, stderr: int) -> None:
         from hpctrain.transport import mpi
@@ -74,8 +74,8 @@ class Runner:
         lines = "".join(f"[rank {self.rank}] {line}\n" for line in text.splitlines())
         os.write(self.stderr, lines.encode(errors="replace"))
 
-    def meet(self, code: int, patience_s: float) -> list[int | None]:
-        """Collective. Every rank's code; None for those that did not come within the patience."""
+    def meet(self, code: int, timeout_s: float) -> list[int | None]:
+        """Return every rank's code, or None for ranks that time out. Collective."""
         self._meetings += 1
         others = [rank for rank in range(self.size) if rank != self.rank]
         sent = bytearray([code])
@@ -83,16 +83,16 @@ class Runner:
         tag = self._meetings % 30000
         posts = [self.control.Isend(sent, rank, tag) for rank in others]
         waits = {rank: self.control.Irecv(codes[rank], rank, tag) for rank in others}
-        deadline_s = time.monotonic() + patience_s
-        here = {self.rank: code}
-        while len(here) < self.size and time.monotonic() < deadline_s:
-            for rank in [rank for rank in others if rank not in here]:
+        deadline_s = time.monotonic() + timeout_s
+        received = {self.rank: code}
+        while len(received) < self.size and time.monotonic() < deadline_s:
+            for rank in [rank for rank in others if rank not in received]:
                 if waits[rank].Test():
-                    here[rank] = codes[rank][0]
+                    received[rank] = codes[rank][0]
             time.sleep(0.0005)
-        if len(here) == self.size:
+        if len(received) == self.size:
             self.mpi.Request.Waitall(posts)
-        return [here.get(rank) for rank in range(self.size)]
+        return [received.get(rank) for rank in range(self.size)]
 
     def end_all(self, why: str, code: int) -> None:
         """Print why and every rank's stacks, then end all ranks."""
@@ -111,7 +111,7 @@ class Runner:
         self.mpi.COMM_WORLD.Abort(code)
 
     def deadlock(self, nodeid: str, limit_s: float) -> None:
-        """Called on every rank by its own clock."""
+        """Dump this rank's stacks and abort all ranks; each rank's own timer calls it."""
         time.sleep(STAGGER_S * self.rank)
         self.say(f"{nodeid}: not done after {limit_s:g} s; this rank's stacks:")
         faulthandler.dump_traceback(self.stderr, all_threads=True)
@@ -135,7 +135,7 @@ class Runner:
     def agree(
         self, nodeid: str, reports: list[pytest.TestReport], grace_s: float
     ) -> list[pytest.TestReport]:
-        """Collective. The reports, failed on every rank if the test failed on any."""
+        """Return the test's reports, marked as failed if it failed on any rank. Collective."""
         failed = next((report for report in reports if report.failed), None)
         skipped = any(report.skipped for report in reports)
         outcome = FAILED if failed else SKIPPED if skipped else PASSED
@@ -187,27 +187,27 @@ class Runner:
         self, config: pytest.Config, items: list[pytest.Item]
     ) -> None:
         """Keep the tests of this launch size."""
-        kept, dropped = [], []
+        selected, dropped = [], []
         for item in items:
             marker = item.get_closest_marker("ranks") if of_this_folder(item) else None
             fits = marker is None or not marker.args or self.size in marker.args
-            (kept if fits else dropped).append(item)
+            (selected if fits else dropped).append(item)
             if of_this_folder(item):
                 item.add_marker(pytest.mark.timeout(0))  # this runner's own watch ends all ranks
         if dropped:
-            items[:] = kept
+            items[:] = selected
             self.unselected = len(dropped)
             config.hook.pytest_deselected(items=dropped)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_collection_finish(self, session: pytest.Session) -> None:
-        """Collective. A rank that could not collect, or collected otherwise, fails all."""
+        """Fail on all ranks if one could not collect, or collected other tests. Collective."""
         self.come("to the end of collection", COLLECTED)
-        mine = (self.collection_errors, [item.nodeid for item in session.items])
-        found = self.control.allgather(mine)
-        for rank, (errors, nodeids) in enumerate(found):
-            if not errors and nodeids != found[0][1]:
-                errors = f"collected other tests than rank 0: {nodeids}, not {found[0][1]}"
+        local = (self.collection_errors, [item.nodeid for item in session.items])
+        gathered = self.control.allgather(local)
+        for rank, (errors, nodeids) in enumerate(gathered):
+            if not errors and nodeids != gathered[0][1]:
+                errors = f"collected other tests than rank 0: {nodeids}, not {gathered[0][1]}"
             if errors and not (rank == self.rank and self.collection_errors):
                 report = pytest.CollectReport(f"rank {rank}", "failed", errors, [])
                 session.config.hook.pytest_collectreport(report=report)
@@ -216,7 +216,7 @@ class Runner:
     def pytest_runtest_protocol(
         self, item: pytest.Item, nextitem: pytest.Item | None
     ) -> bool | None:
-        """Collective. One test on all ranks, reported once they agree."""
+        """Run one test on all ranks, and report their merged outcome. Collective."""
         if not of_this_folder(item):
             return None
         limit_s, grace_s = limits(item)
@@ -236,16 +236,16 @@ class Runner:
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self, session: pytest.Session, exitstatus: int) -> None:
-        """Collective. One exit code; no test for this launch size is no failure."""
+        """Agree on one exit code; having no test for this size is no failure. Collective."""
         if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self.unselected:
             session.exitstatus = exitstatus = pytest.ExitCode.OK
         self.come("to the end of the session", ENDED)
         session.exitstatus = max(self.control.allgather(int(exitstatus)))
 
     def come(self, where: str, code: int) -> None:
-        """Collective. Wait for all ranks here; end them if one does not come or is elsewhere."""
+        """Wait for all ranks, and abort if one times out or is at another point. Collective."""
         codes = self.meet(code, START_S)
-        absent = [rank for rank, found in enumerate(codes) if found != code]
+        absent = [rank for rank, other in enumerate(codes) if other != code]
         if absent:
             why = f"rank(s) {absent} did not come {where} (an internal error?); all ranks end"
             self.end_all(why, EXIT_DEADLOCK)
@@ -257,8 +257,8 @@ def of_this_folder(item: pytest.Item) -> bool:
 
 def limits(item: pytest.Item) -> tuple[float, float]:
     marker = item.get_closest_marker("ranks")
-    given = marker.kwargs if marker else {}
-    return float(given.get("limit_s", LIMIT_S)), float(given.get("grace_s", GRACE_S))
+    options = marker.kwargs if marker else {}
+    return float(options.get("limit_s", LIMIT_S)), float(options.get("grace_s", GRACE_S))
 
 
 @pytest.hookimpl(trylast=True)
@@ -294,7 +294,7 @@ def comm(request: pytest.FixtureRequest) -> Communicator:
 
 @pytest.fixture
 def rank_tmp_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Collective. One fresh folder, the same on all ranks."""
+    """Return a fresh directory that is the same on all ranks. Collective."""
     control = request.config.stash[RUNNER].control
     name = re.sub(r"\W", "_", request.node.name)[:30]
     return control.bcast(tmp_path_factory.mktemp(name) if control.rank == 0 else None)

@@ -1,7 +1,7 @@
-"""MPI itself: `start()` starts it and returns the communicator of all ranks.
+"""Initialize MPI and create the world communicator.
 
-Importing this module loads the MPI library but does not start MPI, so that `start()` can tell Open
-MPI before which all-reduce to run. Nothing else in hpctrain imports mpi4py.
+Importing this module loads the MPI library but does not initialize it, so that `start()` can first
+select Open MPI's all-reduce algorithm. Only this package imports mpi4py.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from hpctrain.transport.watchdog import silence_all
 __all__ = ["MPI", "begin_training", "facts", "guard", "start"]
 
 _PATIENCE_S = 3.0
-"""How long a rank that exits with an error waits for the others to exit too."""
+"""Time that a rank exiting with an error waits for the other ranks to exit too."""
 _ABORT_S = 10
-"""MPI_Abort may wait for a node that is gone; after so long a rank ends by itself."""
+"""Time after which a rank exits by itself, since MPI_Abort may wait for a lost node."""
 _AFTER_INIT_S = 0.5
-"""How long ranks of srun and Open MPI 5 keep silent after MPI_Init, see `start`."""
+"""Time after MPI_Init during which Open MPI 5 ranks under srun send nothing; see `start`."""
 
 
 class _Started:
-    """The one MPI of this process."""
+    """Process-wide state that is set when MPI is initialized."""
 
     world: MpiCommunicator | None = None
     guard: AbortGuard | None = None
@@ -48,20 +48,20 @@ class _Started:
     allreduce: str = "unknown: MPI was started before hpctrain"
     launcher: str = ""
     comm: MPI.Intracomm | None = None
-    """That of `world`."""
+    """The mpi4py communicator behind `world`."""
     has_trained = False
 
 
 def start() -> MpiCommunicator:
-    """Start MPI, once, and return the communicator of all ranks. Collective over all ranks.
+    """Initialize MPI once, and return the world communicator. Collective over all ranks.
 
-    Chooses Open MPI's all-reduce algorithm, asks for MPI_THREAD_MULTIPLE, refuses a launcher of
-    another MPI family, and installs the abort guard. Keeps caches private, for what compiles later.
-    A second call returns the same communicator.
+    Selects Open MPI's all-reduce algorithm, requests MPI_THREAD_MULTIPLE, rejects a launcher of
+    another MPI family, installs the abort guard, and makes the compile caches private. A second
+    call returns the same communicator.
 
     Raises:
-        BackendError: the launcher started several processes of which MPI knows nothing, or its
-            temporary files are in somebody else's hands.
+        BackendError: The launcher started several processes that MPI does not see, or another
+            user owns its temporary directory.
     """
     if _Started.world is not None:
         return _Started.world
@@ -87,18 +87,20 @@ def start() -> MpiCommunicator:
 
     comm = MPI.COMM_WORLD.Dup()
     node = comm.Split_type(MPI.COMM_TYPE_SHARED)
-    first = node.bcast(comm.Get_rank())
+    node_leader = node.bcast(comm.Get_rank())
     node.Free()
-    places = comm.allgather((first, socket.gethostname()))
-    topology = Topology.from_labels([place[0] for place in places], [place[1] for place in places])
+    placements = comm.allgather((node_leader, socket.gethostname()))
+    topology = Topology.from_labels(
+        [entry[0] for entry in placements], [entry[1] for entry in placements]
+    )
     world = MpiCommunicator(comm, topology, Ledger(), _Started.allreduce)
-    leaving = comm.Dup()
+    exit_comm = comm.Dup()
     _Started.world, _Started.comm = world, comm
     _Started.guard = AbortGuard(
         label=f"rank {world.rank}/{world.size} {topology.hosts[world.rank]}",
         rank=world.rank,
-        abort_all=_abort_all if launch.family != "none" else os._exit,
-        all_leave=lambda word: _all_leave(leaving, word),
+        abort_all=MPI.COMM_WORLD.Abort if launch.family != "none" else os._exit,
+        all_leave=lambda text: _all_leave(exit_comm, text),
     )
     _Started.guard.install()
     _Started.nodes = NodeWatch(world, _node_lost)
@@ -116,22 +118,27 @@ def begin_training() -> None:
 
 
 def guard() -> AbortGuard:
-    """The abort guard that `start()` installed. Local."""
+    """Return the abort guard that was installed when MPI was initialized. Local."""
     assert _Started.guard is not None, "mpi.start() comes first"
     return _Started.guard
 
 
 def facts() -> dict[str, str]:
-    """For the run's record: library, thread level, launcher, all-reduce, lost nodes. Local."""
+    """Return the MPI library, thread level, launcher, all-reduce and node-loss detection. Local.
+
+    The result is stored with the run's environment.
+    """
     levels = {
         MPI.THREAD_SINGLE: "single",
         MPI.THREAD_FUNNELED: "funneled",
         MPI.THREAD_SERIALIZED: "serialized",
         MPI.THREAD_MULTIPLE: "multiple",
     }
-    late = _Started.nodes.note if _Started.nodes else ""
+    problem = _Started.nodes.note if _Started.nodes else ""
     return {
-        "lost_node": f"noticed by the launcher alone: {late}" if late else f"after {SILENT_S} s",
+        "lost_node": f"noticed by the launcher alone: {problem}"
+        if problem
+        else f"after {SILENT_S} s",
         "mpi_library": MPI.Get_library_version().splitlines()[0].strip(" \0"),
         "mpi_standard": ".".join(map(str, MPI.Get_version())),
         "mpi_thread_level": levels[MPI.Query_thread()],
@@ -141,28 +148,25 @@ def facts() -> dict[str, str]:
     }
 
 
-def _node_lost(what: str) -> None:
-    """From a thread: the main one waits for the node."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    faulthandler.dump_traceback_later(_ABORT_S, exit=True, file=nowhere)
-    text = f"{what}: ending all ranks; the run continues from its last checkpoint"
+def _node_lost(reason: str) -> None:
+    """Abort all ranks from the heartbeat thread, while the main thread waits for a lost node."""
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    faulthandler.dump_traceback_later(_ABORT_S, exit=True, file=devnull)
+    text = f"{reason}: ending all ranks; the run continues from its last checkpoint"
     guard().abort(EXIT_PROCESS_LOST, text)
 
 
-def _abort_all(code: int) -> None:
-    MPI.COMM_WORLD.Abort(code)
-
-
-def _all_leave(comm: MPI.Intracomm, word: str) -> bool:
-    number = zlib.crc32(word.encode())
-    least = np.array([number, -number], np.int64)
-    request = comm.Iallreduce(MPI.IN_PLACE, least, MPI.MIN)
+def _all_leave(comm: MPI.Intracomm, text: str) -> bool:
+    """Return whether all ranks call this with the same text before the timeout. Collective."""
+    checksum = zlib.crc32(text.encode())
+    minima = np.array([checksum, -checksum], np.int64)
+    request = comm.Iallreduce(MPI.IN_PLACE, minima, MPI.MIN)
     deadline_s = time.monotonic() + _PATIENCE_S
     while not request.Test():
         if time.monotonic() > deadline_s:
             return False
         time.sleep(0.01)
-    return bool(least[0] == -least[1])
+    return bool(minima[0] == -minima[1])
 
 
 def _finalize() -> None:

@@ -1,13 +1,13 @@
-"""The communicator over mpi4py; `mpi.start()` makes the first one.
+"""The `Communicator` implementation over mpi4py; `mpi.start()` creates the first one.
 
-Bytes: point-to-point messages, broadcasts and mailboxes are counted where they are handed over; for
-what the library moves the formula is that of the ring all-reduce, the ring all-gather and the
-pairwise all-to-all (`Topology`), whatever the library ran.
+Bytes of point-to-point messages, broadcasts and mailboxes are counted at each send. Bytes of the
+library's collectives are computed with the formulas of the ring all-reduce, the ring all-gather and
+the pairwise all-to-all (see `Topology`), whichever algorithm the library ran.
 """
 
 from __future__ import annotations
 
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -36,23 +36,23 @@ _OPS: dict[ReduceOp, MPI.Op] = {"sum": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}
 
 
 class MpiHandle:
-    """A request under way, with the buffers it needs alive.
+    """Handle of a non-blocking MPI request, which keeps its buffers alive until it completes.
 
     Args:
-        request: The request.
-        ledger: Takes the seconds spent waiting.
-        expected_bytes: Size that a received message must have; None for other requests.
-        keep: Buffers in use.
+        request: The mpi4py request.
+        ledger: Counts the seconds spent waiting.
+        buffers: The buffers that the request uses.
+        expected_bytes: The size that a received message must have; None for other requests.
     """
 
     def __init__(
         self,
         request: MPI.Request,
         ledger: Ledger,
-        *keep: np.ndarray,
+        *buffers: np.ndarray,
         expected_bytes: int | None = None,
     ) -> None:
-        self._request, self._ledger, self._keep = request, ledger, keep
+        self._request, self._ledger, self._keep = request, ledger, buffers
         self._expected_bytes = expected_bytes
         self._done = False
 
@@ -95,13 +95,13 @@ class MpiHandle:
 
 
 class MpiCommunicator(SharedVerbs):
-    """A `Communicator` over mpi4py. Collective to create.
+    """MPI implementation of `Communicator`, based on mpi4py. Creating one is collective.
 
     Args:
-        comm: For this object alone: nothing else communicates over it, and it is freed after it.
-        topology: Of its ranks.
-        ledger: Takes bytes and seconds.
-        algorithm: What runs an all-reduce, for people.
+        comm: An mpi4py communicator that only this object uses; it is freed after this object.
+        topology: The node placement of its ranks.
+        ledger: Counts bytes and seconds.
+        algorithm: Human-readable name of the all-reduce algorithm.
     """
 
     def __init__(
@@ -123,45 +123,45 @@ class MpiCommunicator(SharedVerbs):
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
         check_reduction(buffer, op)
-        entries = self.size * EAGER_BYTES // buffer.itemsize
+        chunk_size = self.size * EAGER_BYTES // buffer.itemsize
         with timed(self.ledger):
-            # In parts whose ring steps are sent at once. After a handshake two ranks may send one
-            # after the other, although the link between them goes both ways.
-            for start in range(0, max(buffer.size, 1), entries):
-                part = buffer.reshape(-1)[start : start + entries]
-                self._comm.Allreduce(MPI.IN_PLACE, part, _OPS[op])
-        self._count(self.topology.ring_bytes(self.rank, buffer.nbytes))
+            # Use chunks whose ring steps are sent eagerly. After a rendezvous handshake, two ranks
+            # may send in turn, although the link between them is full duplex.
+            for start in range(0, max(buffer.size, 1), chunk_size):
+                chunk = buffer.reshape(-1)[start : start + chunk_size]
+                self._comm.Allreduce(MPI.IN_PLACE, chunk, _OPS[op])
+        self._count_bytes(self.topology.ring_bytes(self.rank, buffer.nbytes))
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> Handle:
         check_reduction(buffer, op)
         with timed(self.ledger):
             request = self._comm.Iallreduce(MPI.IN_PLACE, buffer, _OPS[op])
-        self._count(self.topology.ring_bytes(self.rank, buffer.nbytes))
+        self._count_bytes(self.topology.ring_bytes(self.rank, buffer.nbytes))
         return MpiHandle(request, self.ledger, buffer)
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
         check_slices(send, recv, size=self.size, verb="iallgather")
         with timed(self.ledger):
             request = self._comm.Iallgather(_mpi_bytes(send), _mpi_bytes(recv))
-        self._count(self.topology.gather_bytes(self.rank, [send.nbytes] * self.size))
+        self._count_bytes(self.topology.gather_bytes(self.rank, [send.nbytes] * self.size))
         return MpiHandle(request, self.ledger, send, recv)
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
         check_slices(send, recv, size=self.size, verb="ialltoall")
         with timed(self.ledger):
             request = self._comm.Ialltoall(_mpi_bytes(send), _mpi_bytes(recv))
-        self._count(self.topology.alltoall_bytes(self.rank, send.nbytes // self.size))
+        self._count_bytes(self.topology.alltoall_bytes(self.rank, send.nbytes // self.size))
         return MpiHandle(request, self.ledger, send, recv)
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduction(buffer, "sum")
         flat, counts, start = self._parts(buffer)
         with timed(self.ledger):
-            mine = np.empty(counts[self.rank], buffer.dtype)
-            self._comm.Reduce_scatter(flat, mine, counts, MPI.SUM)
-            flat[start : start + len(mine)] = mine
+            shard = np.empty(counts[self.rank], buffer.dtype)
+            self._comm.Reduce_scatter(flat, shard, counts, MPI.SUM)
+            flat[start : start + len(shard)] = shard
         nbytes = [count * buffer.itemsize for count in counts]
-        self._count(self.topology.gather_bytes(self.rank, nbytes))
+        self._count_bytes(self.topology.gather_bytes(self.rank, nbytes))
 
     def allgather(self, buffer: np.ndarray) -> None:
         check_buffer(buffer)
@@ -170,10 +170,10 @@ class MpiCommunicator(SharedVerbs):
         starts = [0, *accumulate(nbytes)][:-1]
         with timed(self.ledger):
             self._comm.Allgatherv(MPI.IN_PLACE, [as_bytes(flat), (nbytes, starts), MPI.BYTE])
-        self._count(self.topology.gather_bytes(self.rank, nbytes))
+        self._count_bytes(self.topology.gather_bytes(self.rank, nbytes))
 
     def _parts(self, buffer: np.ndarray) -> tuple[np.ndarray, list[int], int]:
-        """The buffer as a vector, the entries of each rank's part, and where this rank's begins."""
+        """Return the flattened buffer, every rank's shard length, and this rank's shard offset."""
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
         counts = [stop - start for start, stop in bounds]
         return buffer.reshape(-1), counts, bounds[self.rank][0]
@@ -186,12 +186,9 @@ class MpiCommunicator(SharedVerbs):
             starts = [0, *accumulate(counts)]
             gathered = bytearray(starts[-1])
             self._comm.Allgatherv([payload, MPI.BYTE], [gathered, (counts, starts[:-1]), MPI.BYTE])
-        self._count(self.topology.gather_bytes(self.rank, [8] * self.size))
-        self._count(self.topology.gather_bytes(self.rank, counts))
-        return [
-            bytes(gathered[start : start + count])
-            for start, count in zip(starts, counts, strict=False)
-        ]
+        self._count_bytes(self.topology.gather_bytes(self.rank, [8] * self.size))
+        self._count_bytes(self.topology.gather_bytes(self.rank, counts))
+        return [bytes(gathered[start:stop]) for start, stop in pairwise(starts)]
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
         with timed(self.ledger):
@@ -208,14 +205,14 @@ class MpiCommunicator(SharedVerbs):
         return self._receive(buffer, source, _RELAY_TAG, self._untimed)
 
     def split(self, color: int | None, key: int = 0) -> MpiCommunicator | None:
-        colours = np.array([-1 if color is None else color, key], np.int64)
+        color_key = np.array([-1 if color is None else color, key], np.int64)
         if color is not None and color < 0:
             raise ValueError(f"split colours are None or at least 0; got {color}")
         with timed(self.ledger):
-            everyone = np.empty((self.size, 2), np.int64)
-            self._comm.Allgather(colours, everyone)
-            members = [rank for rank in range(self.size) if everyone[rank, 0] == colours[0]]
-            members.sort(key=lambda rank: (int(everyone[rank, 1]), rank))
+            gathered = np.empty((self.size, 2), np.int64)
+            self._comm.Allgather(color_key, gathered)
+            members = [rank for rank in range(self.size) if gathered[rank, 0] == color_key[0]]
+            members.sort(key=lambda rank: (int(gathered[rank, 1]), rank))
             group = MPI.UNDEFINED if color is None else members[0]
             comm = self._comm.Split(group, members.index(self.rank))
         if color is None:
@@ -226,6 +223,7 @@ class MpiCommunicator(SharedVerbs):
     def window(self, nbytes: int) -> MpiWindow:
         from hpctrain.transport.mpi.shared_window import MpiWindow
 
+        self._check_single_node()
         return MpiWindow(self, self._comm, nbytes)
 
     def mailbox(self) -> MpiMailbox:
@@ -249,14 +247,6 @@ class MpiCommunicator(SharedVerbs):
         request = self._comm.Irecv(_mpi_bytes(buffer), source, tag)
         self._resource.unmatched -= 1
         return MpiHandle(request, ledger or self.ledger, buffer, expected_bytes=buffer.nbytes)
-
-    def count_message(self, dest: int, nbytes: int) -> None:
-        """Count a message that is handed over for `dest`. Local."""
-        intra, inter = self.topology.to_peer_bytes(self.rank, dest, nbytes)
-        self.ledger.add(intra=intra, inter=inter, source="counted")
-
-    def _count(self, sent: tuple[int, int]) -> None:
-        self.ledger.add(intra=sent[0], inter=sent[1], source="formula")
 
 
 def _mpi_bytes(buffer: np.ndarray) -> tuple[np.ndarray, MPI.Datatype]:

@@ -1,4 +1,4 @@
-"""The MPI library, loaded but not started: `mpi.start()` first tells it what to do."""
+"""Import mpi4py without initializing MPI, so that `mpi.start()` can configure it first."""
 
 from __future__ import annotations
 

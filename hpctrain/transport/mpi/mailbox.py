@@ -1,7 +1,8 @@
-"""A mailbox of polled two-sided messages: works alike on every MPI, without one-sided memory.
+"""Non-blocking message queue over polled two-sided MPI messages.
 
-Nobody waits for anybody: `post` starts a send of a copy, `poll` takes what has arrived. MPI moves
-messages only while a rank is inside an MPI call, so ranks that poll once per step are fast enough.
+It needs no one-sided communication, so it works the same with every MPI. `post` starts sending a
+copy, and `poll` returns what has arrived. MPI makes progress only while a rank is inside an MPI
+call; polling once per step is enough.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ _Message = tuple[int, np.ndarray]
 
 
 class MpiMailbox:
-    """A `Mailbox`. Made by `MpiCommunicator.mailbox`.
+    """MPI implementation of `Mailbox`, a non-blocking message queue between ranks.
 
     Args:
-        owner: Counts bytes and seconds.
-        comm: For this mailbox alone.
+        owner: The communicator that created it, which counts its bytes and seconds.
+        comm: An mpi4py communicator that only this mailbox uses.
     """
 
     def __init__(self, owner: SharedVerbs, comm: MPI.Intracomm) -> None:
@@ -46,7 +47,7 @@ class MpiMailbox:
 
 
 class _Channel:
-    """The messages under way. It outlives its mailbox, until all ranks close it together."""
+    """The in-flight messages of a mailbox, kept until all ranks close the queue together."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm = comm
@@ -73,12 +74,12 @@ class _Channel:
         return messages
 
     def close(self) -> None:
-        """Discard the messages that nobody has taken, and free the communicator. Collective."""
+        """Discard all unread messages, and free the communicator. Collective."""
         self.drain()
         self._comm.Free()
 
     def _take(self) -> list[_Message]:
-        """Match what has arrived; return it in order of matching, complete messages only."""
+        """Start receiving new messages, and return the completed ones in per-source order."""
         status = MPI.Status()
         while (message := self._comm.Improbe(status=status)) is not None:
             payload = np.empty(status.Get_count(MPI.BYTE), np.uint8)

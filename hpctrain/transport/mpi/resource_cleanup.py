@@ -1,4 +1,4 @@
-"""Frees the communicators and windows of earlier trainings in this process.
+"""Free the MPI communicators and windows of earlier trainings in this process.
 
 MPI has a limited number of communicators (2,048 in MPICH), and freeing one is collective, so the
 garbage collector cannot do it. Each is registered here with the objects that use it, and
@@ -25,7 +25,7 @@ _serial = count()
 
 @dataclass
 class Resource:
-    """A communicator or window that has not been freed."""
+    """An MPI communicator or window that has not been freed yet."""
 
     key: Key
     n_ranks: int
@@ -36,18 +36,21 @@ class Resource:
     communicator with the same number, so the sum over the ranks must be 0."""
 
     def free(self) -> None:
-        """Free it now, unless that has been done. Collective over its ranks."""
+        """Free the communicator or window, unless it is already freed.
+
+        Collective over its ranks.
+        """
         if _RESOURCES.pop(self.key, None):
             self.release()
 
 
 def register(comm: MPI.Intracomm, users: Iterable[object], release: Callable[[], None]) -> Resource:
-    """Register a resource of the ranks of `comm`. Collective over them.
+    """Register an MPI communicator or window to be freed once it is unused. Collective.
 
     Args:
-        comm: Its ranks.
-        users: The resource stays as long as one of these objects exists.
-        release: Frees it, collectively; must not refer to the users.
+        comm: The ranks that share the resource.
+        users: The resource is kept as long as one of these objects exists.
+        release: Frees it collectively; must not refer to the users.
     """
     key: Key = comm.bcast((MPI.COMM_WORLD.Get_rank(), next(_serial)))
     _RESOURCES[key] = Resource(key, comm.Get_size(), [*map(weakref.ref, users)], release)
@@ -55,7 +58,7 @@ def register(comm: MPI.Intracomm, users: Iterable[object], release: Callable[[],
 
 
 def free_unused(world: MPI.Intracomm) -> None:
-    """Free every resource that none of its ranks can use any more. Collective over all ranks."""
+    """Free the MPI communicators and windows that no rank uses any more. Collective."""
     gc.collect()  # the objects of a training refer to each other
     unused = [r for r in _RESOURCES.values() if all(user() is None for user in r.users)]
     n_ranks: Counter[Key] = Counter()

@@ -1,7 +1,7 @@
-"""Memory that the ranks of one node share (MPI_Win_allocate_shared), with room checked before.
+"""Shared memory among the ranks of one node (MPI_Win_allocate_shared).
 
-MPI takes this memory from /dev/shm, which containers often limit to 64 MB; without the check a
-rank that touches a page too many dies of SIGBUS.
+MPI takes this memory from /dev/shm, which containers often limit to 64 MB. The free space is
+checked first, because a rank that touches a page beyond it dies of SIGBUS.
 """
 
 from __future__ import annotations
@@ -26,29 +26,24 @@ _PAGE_BYTES = 1 << 16
 
 
 def backing_folders() -> list[Path]:
-    """Where the MPI library may place shared memory, as far as it can be known. Local."""
-    named = os.environ.get(_OPEN_MPI_FOLDER)
-    return [_SHM, Path(named)] if named else [_SHM]
+    """Return the directories in which the MPI library may create shared memory. Local."""
+    configured = os.environ.get(_OPEN_MPI_FOLDER)
+    return [_SHM, Path(configured)] if configured else [_SHM]
 
 
 class MpiWindow:
-    """A `SharedWindow`. Made by `MpiCommunicator.window`; collective.
+    """MPI shared-memory window with one slice per rank of a node. Creating one is collective.
 
     Args:
-        owner: Whose ranks share the memory; all on one node.
-        comm: The owner's MPI communicator.
-        nbytes: This rank's slice.
+        owner: The communicator whose ranks share the memory; they must be on one node.
+        comm: The owner's mpi4py communicator.
+        nbytes: Size of this rank's slice.
 
     Raises:
-        BackendError: several nodes, or too little room.
+        BackendError: There is too little free shared memory.
     """
 
     def __init__(self, owner: SharedVerbs, comm: MPI.Intracomm, nbytes: int) -> None:
-        if owner.topology.n_nodes > 1:
-            raise BackendError(
-                f"a shared window needs all ranks on one node; these are "
-                f"{owner.topology.describe()}; use comm.node().window(...)"
-            )
         self._owner, self._comm = owner, comm
         _check_room(comm, nbytes)
         self._window = MPI.Win.Allocate_shared(nbytes, 1, comm=comm)
@@ -76,7 +71,7 @@ def _free(window: MPI.Win) -> None:
 
 
 def _check_room(comm: MPI.Intracomm, nbytes: int) -> None:
-    """Collective, so that all ranks raise or none."""
+    """Check that the window fits into /dev/shm. Collective, so that all ranks raise or none."""
     needed = comm.allreduce(-(-nbytes // _PAGE_BYTES) * _PAGE_BYTES) + _SPARE_BYTES
     for folder in backing_folders():
         try:

@@ -1,9 +1,9 @@
-"""Ranks as threads of one process, for tests, demonstrations and dry runs without MPI.
+"""Simulate ranks as threads of one process, for tests, demos and dry runs without MPI.
 
-One rank runs at a time (see `baton`), so a run is repeatable and needs no locks. Semantics are
-those of MPI at its strictest: a send is complete only when its receive was posted, every rank of a
-communicator must call the same collectives in the same order (a mismatch is an error that names
-the calls), and reductions add in rank order. Bytes are the ones that `mpi` would state.
+Only one rank runs at a time (see `scheduler.py`), so a run is deterministic and needs no locks. The
+semantics are MPI's at their strictest: a send completes only once its receive is posted, all ranks
+of a communicator must call the same collectives in the same order (a mismatch raises an error that
+names the calls), and reductions add in rank order. Byte counts equal those of the MPI communicator.
 """
 
 from __future__ import annotations
@@ -33,47 +33,47 @@ def run_threads(
     interleave: Iterable[int] = (),
     only_waits: bool = False,
 ) -> list[Result]:
-    """Run `fn(comm)` on `size` ranks and return the results in rank order.
+    """Run `fn(comm)` on `size` ranks simulated as threads, and return the results in rank order.
 
-    Every rank starts with the caller's random states; the caller's are restored at the end.
+    Every rank starts with the caller's RNG states, and the caller's are restored at the end.
 
     Args:
-        size: number of ranks.
-        fn: what each rank does.
-        node_of: rank -> label of its (pretended) node; all on one node by default.
-        interleave: ranks to prefer at successive hand-overs, see `Baton`.
-        only_waits: a rank runs until it must wait or polls, not only to its next call. The same
-            results where nothing depends on who comes first, in a fraction of the time.
+        size: Number of ranks.
+        fn: The function that each rank runs.
+        node_of: The label of each rank's simulated node; by default all share one node.
+        interleave: Ranks to prefer at successive context switches; see `RankScheduler`.
+        only_waits: Switch ranks only when one must wait or polls, not at every communicator
+            call. This is much faster, and gives the same results unless they depend on timing.
 
     Raises:
-        RankError: a rank raised; its exception is the cause, the other ranks were released.
-        DeadlockError: every rank waited for another one.
-        ValueError: `node_of` does not have `size` entries.
+        RankError: A rank raised. Its exception is the cause, and the other ranks were cancelled.
+        DeadlockError: Every rank waited for another one.
+        ValueError: `node_of` does not have `size` elements.
     """
     if size < 1 or (node_of is not None and len(node_of) != size):
         raise ValueError(
             f"run_threads needs at least one rank and a node for each; got size {size} and "
             f"node_of {node_of}"
         )
-    baton = Baton(size, interleave, only_waits=only_waits)
-    group = ThreadGroup(baton, Topology.from_labels(node_of or [0] * size), tuple(range(size)))
+    scheduler = Baton(size, interleave, only_waits=only_waits)
+    group = ThreadGroup(scheduler, Topology.from_labels(node_of or [0] * size), tuple(range(size)))
     results: list[Any] = [None] * size
 
-    def body(rank: int) -> None:
+    def run_rank(rank: int) -> None:
         results[rank] = fn(ThreadCommunicator(group, rank, Ledger()))
 
-    baton.run([partial(body, rank) for rank in range(size)])
+    scheduler.run([partial(run_rank, rank) for rank in range(size)])
     return results
 
 
 class ThreadReducer:
-    """A `DenseReducer` over a `ThreadCommunicator`: buckets are summed in `finish`, in order.
+    """Gradient bucket all-reduce among simulated ranks, which runs in `finish` without overlap.
 
     Args:
-        comm: the ranks that take part.
-        names: one name per bucket, for messages.
-        wire_dtype: "native", or the half precision in which values travel (`half_sum.py`).
-        scatter: As of `BucketSum`.
+        comm: The participating ranks.
+        names: One name per bucket, for error messages.
+        wire_dtype: "native", or the half precision that is sent (see `half_allreduce.py`).
+        scatter: Reduce-scatter instead of all-reduce, leaving each rank only its shard.
     """
 
     name = "threads"

@@ -1,4 +1,4 @@
-"""A communicator among threads of one process; `threads.run_threads` makes it."""
+"""The `Communicator` implementation for ranks that `run_threads` simulates as threads."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain.errors import BackendError
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Handle, Ledger, Mailbox, ReduceOp, SharedWindow
 from hpctrain.transport.communicator_base import (
@@ -29,7 +28,7 @@ _UFUNCS: dict[ReduceOp, np.ufunc] = {"sum": np.add, "max": np.maximum, "min": np
 
 @dataclass
 class _Meeting:
-    """One collective call: what each rank brought, and what came out."""
+    """One collective call in progress, with each rank's input and the shared result."""
 
     verb: str
     brought: dict[int, Any] = field(default_factory=dict)
@@ -39,18 +38,20 @@ class _Meeting:
 
 @dataclass
 class _Message:
+    """One side of a point-to-point message: a posted send or a posted receive."""
+
     buffer: np.ndarray
     done: bool = False
     error: str = ""
 
 
 _Queues = dict[tuple[int, int, int], deque[_Message]]
-"""(source, destination, tag) -> messages in the order in which they were posted."""
+"""Posted messages in posting order, keyed by (source, destination, tag)."""
 
 
 @dataclass
 class ThreadGroup:
-    """What the ranks of one communicator share."""
+    """State shared by the simulated ranks of one communicator: pending collectives and messages."""
 
     baton: Baton
     topology: Topology
@@ -61,17 +62,17 @@ class ThreadGroup:
 
 
 class _ThreadHandle:
-    """Waits for a condition that another rank brings about."""
+    """Handle of a simulated non-blocking operation, which another rank's call completes."""
 
     def __init__(
         self,
         comm: ThreadCommunicator,
         ready: Callable[[], bool],
-        what: Callable[[], str],
+        describe: Callable[[], str],
         message: _Message | None = None,
         ledger: Ledger | None = None,
     ) -> None:
-        self._comm, self._ready, self._what, self._message = comm, ready, what, message
+        self._comm, self._ready, self._what, self._message = comm, ready, describe, message
         self._ledger = comm.ledger if ledger is None else ledger
 
     def test(self) -> bool:
@@ -92,7 +93,7 @@ class _ThreadHandle:
 
 
 class ThreadCommunicator(SharedVerbs):
-    """A `Communicator` among threads of this process; made by `threads.run_threads`."""
+    """Communicator among ranks that are simulated as threads of this process."""
 
     any_thread = False
     algorithm = "sum in rank order"
@@ -107,15 +108,15 @@ class ThreadCommunicator(SharedVerbs):
         self._untimed = Ledger()
 
     def yield_turn(self, *, polls: bool = False) -> None:
-        """Let the other ranks run; where only waits hand over, if this one polls. Local."""
+        """Let the other ranks run. With `only_waits`, do so only if this rank `polls`. Local."""
         self._group.baton.pass_on(self._group.world_ranks[self.rank], polls=polls)
 
-    def wait_for(self, ready: Callable[[], bool], what: Callable[[], str]) -> None:
-        """Let the other ranks run until `ready()`. Local."""
-        self._group.baton.wait(self._group.world_ranks[self.rank], ready, what)
+    def wait_for(self, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
+        """Block this rank until `ready()` is true, running the other ranks meanwhile. Local."""
+        self._group.baton.wait(self._group.world_ranks[self.rank], ready, describe)
 
     def barrier(self) -> None:
-        self.meet("barrier", None, lambda brought: None)
+        self.meet("barrier", None, lambda inputs: None)
 
     def allreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> None:
         self._reduce("allreduce", buffer, op).wait()
@@ -125,22 +126,22 @@ class ThreadCommunicator(SharedVerbs):
 
     def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Handle:
         check_slices(send, recv, size=self.size, verb="iallgather")
-        self._count(self.topology.gather_bytes(self.rank, [send.nbytes] * self.size))
+        self._count_bytes(self.topology.gather_bytes(self.rank, [send.nbytes] * self.size))
 
-        def gather(brought: list[tuple[np.ndarray, np.ndarray]]) -> None:
-            parts = [part.reshape(-1).copy() for part, _ in brought]
-            for _, target in brought:
+        def gather(inputs: list[tuple[np.ndarray, np.ndarray]]) -> None:
+            parts = [part.reshape(-1).copy() for part, _ in inputs]
+            for _, target in inputs:
                 np.concatenate(parts, out=target.reshape(-1))
 
         return self._begin(f"iallgather of {send.size} {send.dtype}", (send, recv), gather)[0]
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
         check_slices(send, recv, size=self.size, verb="ialltoall")
-        self._count(self.topology.alltoall_bytes(self.rank, send.nbytes // self.size))
+        self._count_bytes(self.topology.alltoall_bytes(self.rank, send.nbytes // self.size))
 
-        def exchange(brought: list[tuple[np.ndarray, np.ndarray]]) -> None:
-            sent = [part.reshape(self.size, -1).copy() for part, _ in brought]
-            for rank, (_, target) in enumerate(brought):
+        def exchange(inputs: list[tuple[np.ndarray, np.ndarray]]) -> None:
+            sent = [part.reshape(self.size, -1).copy() for part, _ in inputs]
+            for rank, (_, target) in enumerate(inputs):
                 np.concatenate([part[rank] for part in sent], out=target.reshape(-1))
 
         return self._begin(f"ialltoall of {send.size} {send.dtype}", (send, recv), exchange)[0]
@@ -148,11 +149,11 @@ class ThreadCommunicator(SharedVerbs):
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduction(buffer, "sum")
 
-        def reduce(brought: list[np.ndarray]) -> None:
-            total = brought[0].copy()
-            for part in brought[1:]:
+        def reduce(inputs: list[np.ndarray]) -> None:
+            total = inputs[0].copy()
+            for part in inputs[1:]:
                 total += part
-            for (start, stop), target in zip(bounds, brought, strict=True):
+            for (start, stop), target in zip(bounds, inputs, strict=True):
                 target.reshape(-1)[start:stop] = total.reshape(-1)[start:stop]
 
         bounds = self._bounds(buffer)
@@ -161,28 +162,26 @@ class ThreadCommunicator(SharedVerbs):
     def allgather(self, buffer: np.ndarray) -> None:
         check_buffer(buffer)
 
-        def gather(brought: list[np.ndarray]) -> None:
-            whole = [
-                part.reshape(-1)[slice(*where)] for part, where in zip(brought, bounds, strict=True)
-            ]
-            joined = np.concatenate(whole)
-            for target in brought:
+        def gather(inputs: list[np.ndarray]) -> None:
+            pairs = zip(inputs, bounds, strict=True)
+            joined = np.concatenate([part.reshape(-1)[start:stop] for part, (start, stop) in pairs])
+            for target in inputs:
                 target.reshape(-1)[:] = joined
 
         bounds = self._bounds(buffer)
         self.meet(f"allgather of {buffer.size} {buffer.dtype}", buffer, gather)
 
     def _bounds(self, buffer: np.ndarray) -> list[tuple[int, int]]:
-        """Each rank's part; counts what passing them on costs."""
+        """Return every rank's shard bounds, and count the bytes of passing the shards on."""
         bounds = [shard_bounds(buffer.size, rank, self.size) for rank in range(self.size)]
         nbytes = [(stop - start) * buffer.itemsize for start, stop in bounds]
-        self._count(self.topology.gather_bytes(self.rank, nbytes))
+        self._count_bytes(self.topology.gather_bytes(self.rank, nbytes))
         return bounds
 
     def allgather_bytes(self, payload: bytes) -> list[bytes]:
         parts: list[bytes] = self.meet("allgather_bytes", bytes(payload), list)
-        self._count(self.topology.gather_bytes(self.rank, [8] * self.size))
-        self._count(self.topology.gather_bytes(self.rank, [len(part) for part in parts]))
+        self._count_bytes(self.topology.gather_bytes(self.rank, [8] * self.size))
+        self._count_bytes(self.topology.gather_bytes(self.rank, [len(part) for part in parts]))
         return list(parts)
 
     def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> Handle:
@@ -200,89 +199,77 @@ class ThreadCommunicator(SharedVerbs):
         return self._receive(buffer, source, _RELAY_TAG, self._untimed)
 
     def split(self, color: int | None, key: int = 0) -> ThreadCommunicator | None:
-        def form(brought: list[tuple[int | None, int]]) -> dict[int, tuple[ThreadGroup, int]]:
-            places: dict[int, tuple[ThreadGroup, int]] = {}
-            for chosen in {colour for colour, _ in brought if colour is not None}:
-                members = [rank for rank, (colour, _) in enumerate(brought) if colour == chosen]
-                members.sort(key=lambda rank: (brought[rank][1], rank))
+        def make_groups(inputs: list[tuple[int | None, int]]) -> dict[int, tuple[ThreadGroup, int]]:
+            placement: dict[int, tuple[ThreadGroup, int]] = {}
+            for chosen in {value for value, _ in inputs if value is not None}:
+                members = [rank for rank, (value, _) in enumerate(inputs) if value == chosen]
+                members.sort(key=lambda rank: (inputs[rank][1], rank))
                 group = ThreadGroup(
                     self._group.baton,
                     self.topology.subset(members),
                     tuple(self._group.world_ranks[rank] for rank in members),
                 )
-                places.update({rank: (group, place) for place, rank in enumerate(members)})
-            return places
+                placement.update({rank: (group, place) for place, rank in enumerate(members)})
+            return placement
 
-        place = self.meet("split", (color, key), form).get(self.rank)
-        if place is None:
+        index = self.meet("split", (color, key), make_groups).get(self.rank)
+        if index is None:
             return None
-        group, rank = place
+        group, rank = index
         return ThreadCommunicator(group, rank, self.ledger)
 
     def window(self, nbytes: int) -> SharedWindow:
-        if self.topology.n_nodes > 1:
-            raise BackendError(
-                f"a shared window needs all ranks on one node; these are "
-                f"{self.topology.describe()}; use comm.node().window(...)"
-            )
+        self._check_single_node()
         slices = self.meet("window", nbytes, lambda sizes: [np.zeros(n, np.uint8) for n in sizes])
         return ThreadWindow(self, slices)
 
     def mailbox(self) -> Mailbox:
-        boxes = self.meet("mailbox", None, lambda brought: [deque() for _ in brought])
+        boxes = self.meet("mailbox", None, lambda inputs: [deque() for _ in inputs])
         return ThreadMailbox(self, boxes)
 
-    def count_message(self, dest: int, nbytes: int) -> None:
-        """Count a message. Local."""
-        intra, inter = self.topology.to_peer_bytes(self.rank, dest, nbytes)
-        self.ledger.add(intra=intra, inter=inter, source="counted")
-
-    def _count(self, sent: tuple[int, int]) -> None:
-        self.ledger.add(intra=sent[0], inter=sent[1], source="formula")
-
-    def _reduce(self, verb: str, buffer: np.ndarray, op: ReduceOp) -> Handle:
+    def _reduce(self, name: str, buffer: np.ndarray, op: ReduceOp) -> Handle:
         check_reduction(buffer, op)
-        self._count(self.topology.ring_bytes(self.rank, buffer.nbytes))
+        self._count_bytes(self.topology.ring_bytes(self.rank, buffer.nbytes))
 
-        def reduce(brought: list[np.ndarray]) -> None:
-            total = brought[0].copy()
-            for part in brought[1:]:
+        def reduce(inputs: list[np.ndarray]) -> None:
+            total = inputs[0].copy()
+            for part in inputs[1:]:
                 _UFUNCS[op](total, part, out=total)
-            for target in brought:
+            for target in inputs:
                 target[...] = total
 
-        return self._begin(f"{verb}({op}) of {buffer.size} {buffer.dtype}", buffer, reduce)[0]
+        return self._begin(f"{name}({op}) of {buffer.size} {buffer.dtype}", buffer, reduce)[0]
 
-    def meet(self, verb: str, contribution: Any, compute: Callable[[list[Any]], Any]) -> Any:
-        """Collective. `compute` of every rank's contribution, computed once and shared."""
-        handle, meeting = self._begin(verb, contribution, compute)
+    def meet(self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]) -> Any:
+        """Apply `compute` once to the inputs of all ranks, and return its result. Collective."""
+        handle, call = self._begin(name, contribution, compute)
         handle.wait()
-        return meeting.outcome
+        return call.outcome
 
     def _begin(
-        self, verb: str, contribution: Any, compute: Callable[[list[Any]], Any]
+        self, name: str, contribution: Any, compute: Callable[[list[Any]], Any]
     ) -> tuple[Handle, _Meeting]:
         self.yield_turn()
         number, self._calls = self._calls, self._calls + 1
-        meetings = self._group.meetings
-        meeting = meetings.setdefault(number, _Meeting(verb))
-        if meeting.verb != verb:
-            others = ", ".join(map(str, sorted(meeting.brought)))
+        calls = self._group.meetings
+        call = calls.setdefault(number, _Meeting(name))
+        if call.verb != name:
+            others = ", ".join(map(str, sorted(call.brought)))
             raise RuntimeError(
                 f"ranks call different collectives (call {number} of this communicator): rank "
-                f"{self.rank} {verb}, rank(s) {others} {meeting.verb}"
+                f"{self.rank} {name}, rank(s) {others} {call.verb}"
             )
-        meeting.brought[self.rank] = contribution
-        if len(meeting.brought) == self.size:
-            meeting.outcome = compute([meeting.brought[rank] for rank in range(self.size)])
-            meeting.done = True
-            del meetings[number]
+        call.brought[self.rank] = contribution
+        if len(call.brought) == self.size:
+            call.outcome = compute([call.brought[rank] for rank in range(self.size)])
+            call.done = True
+            del calls[number]
 
-        def what() -> str:
-            missing = [rank for rank in range(self.size) if rank not in meeting.brought]
-            return f"in {verb} (call {number}) for rank(s) {', '.join(map(str, missing))}"
+        def describe() -> str:
+            missing = [rank for rank in range(self.size) if rank not in call.brought]
+            return f"in {name} (call {number}) for rank(s) {', '.join(map(str, missing))}"
 
-        return _ThreadHandle(self, lambda: meeting.done, what), meeting
+        return _ThreadHandle(self, lambda: call.done, describe), call
 
     def _send(
         self, buffer: np.ndarray, dest: int, tag: int, ledger: Ledger | None = None
@@ -333,10 +320,10 @@ def _deliver(sent: _Message, received: _Message) -> None:
 
 
 class ThreadWindow:
-    """A `SharedWindow`: the ranks are threads, so ordinary memory is shared.
+    """Shared-memory window of simulated ranks, which as threads share ordinary arrays.
 
     Args:
-        comm: Whose ranks share the memory.
+        comm: The ranks that share the memory.
         slices: One array per rank.
     """
 
@@ -345,18 +332,18 @@ class ThreadWindow:
         self._comm = comm
 
     def fence(self) -> None:
-        self._comm.meet("window fence", None, lambda brought: None)
+        self._comm.meet("window fence", None, lambda inputs: None)
 
     def close(self) -> None:
-        self._comm.meet("window close", None, lambda brought: None)
+        self._comm.meet("window close", None, lambda inputs: None)
         self.slices = []
 
 
 class ThreadMailbox:
-    """A `Mailbox` in which a message has arrived as soon as it is posted.
+    """Message queue between simulated ranks, in which a message arrives as soon as it is posted.
 
     Args:
-        comm: Whose ranks post.
+        comm: The ranks that exchange messages.
         boxes: One queue of (source, payload) per rank.
     """
 
@@ -376,7 +363,7 @@ class ThreadMailbox:
         return self._empty()
 
     def drain(self) -> list[tuple[int, np.ndarray]]:
-        self._comm.meet("mailbox drain", None, lambda brought: None)
+        self._comm.meet("mailbox drain", None, lambda inputs: None)
         return self._empty()
 
     def _empty(self) -> list[tuple[int, np.ndarray]]:

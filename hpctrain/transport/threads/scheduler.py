@@ -1,8 +1,8 @@
-"""The baton: lets one rank's thread run at a time and decides, repeatably, who runs next.
+"""Deterministic cooperative scheduler that runs the thread of one simulated rank at a time.
 
-A rank runs until it calls the communicator; there it hands the baton to the next rank, in rank
-order, that can go on. Torch's, Python's and numpy's global random states change hands with it, so
-each rank sees the random numbers it would see in a process of its own.
+A rank runs until it calls the communicator, and then yields to the next runnable rank in rank
+order. The global RNG states of torch, Python and numpy are switched with it, so each rank draws the
+random numbers that it would draw in its own process.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from numpy.random import mtrand
 
 
 class RankError(RuntimeError):
-    """A rank raised; the exception it raised is the cause."""
+    """Raised when a simulated rank raised an exception, which is this error's cause."""
 
     def __init__(self, rank: int, size: int, cause: BaseException) -> None:
         super().__init__(f"rank {rank} of {size} raised {type(cause).__name__}: {cause}")
@@ -29,19 +29,22 @@ class RankError(RuntimeError):
 
 
 class DeadlockError(RuntimeError):
-    """Every rank waits for another one; the message says for what."""
+    """Raised when every simulated rank waits for another one; the message lists the waits."""
 
 
 class Released(BaseException):
-    """Unwinds a rank because another one failed. Not an Exception: user code must not catch it."""
+    """Raised in a simulated rank to unwind it after another rank has failed.
+
+    It does not derive from `Exception`, so that user code does not catch it.
+    """
 
 
 class _NumpyRandom:
-    """One rank's state behind `numpy.random`'s functions; starts as a copy of the present one.
+    """One simulated rank's global numpy RNG state, initially a copy of the current one.
 
-    To get and to set it takes numpy 0.2 ms, much longer than a rank's turn. So every rank has a bit
-    generator of its own, which is put in its place. Beside it numpy keeps a normal number back at
-    every other call; it has to be asked for only where numbers were drawn.
+    Getting and setting numpy's state takes 0.2 ms, much longer than a rank's turn. So every rank
+    has its own bit generator, which is swapped in. numpy also caches a Gaussian sample at every
+    second call; that cache has to be read only if numbers were drawn.
     """
 
     _MT19937_BYTES = 625 * 4
@@ -53,52 +56,53 @@ class _NumpyRandom:
         self._look()
 
     def save(self) -> None:
-        """Before another rank's turn."""
+        """Save numpy's global RNG state before switching to another rank."""
         self._generator = mtrand.get_bit_generator()
         bits = self._bits()
         if bits is None or bits != self._seen or self._kept_back is not None:
             self._look()
 
     def restore(self) -> None:
-        """Before this rank's turn."""
+        """Restore this rank's numpy RNG state before it runs."""
         mtrand.set_bit_generator(self._generator)
         if self._kept_back is not None:
             np.random.set_state(self._kept_back)  # noqa: NPY002 - user code may use it
 
     def _look(self) -> None:
+        """Save numpy's full state if it holds a cached Gaussian sample, which a swap would drop."""
         state: dict[str, Any] = np.random.get_state(legacy=False)  # noqa: NPY002
         self._kept_back = state if state["has_gauss"] else None
         self._seen = self._bits()
 
     def _bits(self) -> bytes | None:
-        """The generator's memory; None where its size is not known."""
+        """Return the raw state of the bit generator, or None if it is not an MT19937."""
         if not isinstance(self._generator, np.random.MT19937):
             return None
         return ctypes.string_at(self._generator.ctypes.state_address, self._MT19937_BYTES)
 
 
 class _RandomStates:
-    """One rank's global random states; CUDA's are not among them."""
+    """One simulated rank's global RNG states of torch (CPU only), Python and numpy."""
 
     def __init__(self) -> None:
         self._torch = torch.get_rng_state()
         self._python, self._numpy = random.getstate(), _NumpyRandom()
 
     def save(self) -> None:
-        """Before another rank's turn."""
+        """Save the global RNG states before switching to another rank."""
         self._torch = torch.get_rng_state()
         self._python = random.getstate()
         self._numpy.save()
 
     def restore(self) -> None:
-        """Before this rank's turn."""
+        """Restore this rank's global RNG states before it runs."""
         torch.set_rng_state(self._torch)
         random.setstate(self._python)
         self._numpy.restore()
 
 
 def _closed_gate() -> threading.Lock:
-    """A lock that another thread releases; a semaphore is written in Python, and slow."""
+    """Return an acquired lock for another thread to release; a semaphore would be slower."""
     gate = threading.Lock()
     gate.acquire()
     return gate
@@ -106,18 +110,20 @@ def _closed_gate() -> threading.Lock:
 
 @dataclass
 class _Waiting:
+    """The condition that a blocked rank waits for, and its description for deadlock errors."""
+
     ready: Callable[[], bool]
     what: Callable[[], str]
 
 
 class Baton:
-    """Schedules `size` rank threads one at a time.
+    """Cooperative scheduler that runs the threads of `size` simulated ranks one at a time.
 
     Args:
-        size: number of ranks.
-        interleave: ranks to prefer at successive hand-overs (a scripted interleaving); a rank that
-            cannot go on, and the end of the script, fall back to the next rank in rank order.
-        only_waits: a rank keeps the baton until it must wait for another one, or polls.
+        size: Number of ranks.
+        interleave: Ranks to prefer at successive context switches. If that rank is blocked, or the
+            sequence has ended, the next runnable rank in rank order runs.
+        only_waits: Switch only when the running rank must wait for another one, or polls.
     """
 
     def __init__(
@@ -134,7 +140,7 @@ class Baton:
         self._all_done = threading.Event()
 
     def run(self, bodies: list[Callable[[], None]]) -> None:
-        """Run one body per rank to its end; re-raise the first failure.
+        """Run one function per rank to completion, each in a thread; re-raise the first failure.
 
         Raises:
             RankError: a body raised.
@@ -160,20 +166,20 @@ class Baton:
             raise self.failure
 
     def pass_on(self, rank: int, *, polls: bool = False) -> None:
-        """Give the other ranks their turn; returns when this rank has the baton again.
+        """Let the other ranks run, and return when this rank is scheduled again.
 
         Args:
-            rank: the one that holds it.
-            polls: it looks for what others may do meanwhile.
+            rank: The running rank.
+            polls: True if it is polling for something that other ranks may do meanwhile.
         """
         if polls or not self.only_waits:
             self._hand_over(rank)
 
-    def wait(self, rank: int, ready: Callable[[], bool], what: Callable[[], str]) -> None:
-        """Return once `ready()`; `what()` says for people what is waited for."""
+    def wait(self, rank: int, ready: Callable[[], bool], describe: Callable[[], str]) -> None:
+        """Block `rank` until `ready()` is true; `describe()` names the wait in a deadlock error."""
         if self.only_waits and self.failure is None and ready():
             return
-        self._waiting[rank] = _Waiting(ready, what)
+        self._waiting[rank] = _Waiting(ready, describe)
         self._hand_over(rank)
         self._waiting[rank] = None
 
@@ -190,20 +196,21 @@ class Baton:
                 self.failure = RankError(rank, self.size, error)
                 self.failure.__cause__ = error
         self._finished[rank] = True
-        follower = self._choose(rank)
-        if follower is None:
+        next_rank = self._choose(rank)
+        if next_rank is None:
             self._all_done.set()
         else:
-            self._gates[follower].release()
+            self._gates[next_rank].release()
 
     def _hand_over(self, rank: int) -> None:
+        """Switch to the next runnable rank and its RNG states, and block until scheduled again."""
         if self.failure is not None:
             raise Released
-        follower = self._choose(rank)
-        assert follower is not None
-        if follower != rank:
+        next_rank = self._choose(rank)
+        assert next_rank is not None
+        if next_rank != rank:
             self._states[rank].save()
-            self._gates[follower].release()
+            self._gates[next_rank].release()
             self._gates[rank].acquire()
             if self.failure is None:
                 self._states[rank].restore()
@@ -211,7 +218,7 @@ class Baton:
             raise Released
 
     def _choose(self, rank: int) -> int | None:
-        """Who runs next; None when all have finished. Sets `failure` on a deadlock."""
+        """Return the next rank to run, or None if all have finished; a deadlock sets `failure`."""
         scripted = next(self._script, None)
         in_turn = [(rank + step) % self.size for step in range(1, self.size + 1)]
         alive = [other for other in in_turn if not self._finished[other]]

@@ -15,14 +15,14 @@ from hpctrain import __version__
 from hpctrain.doctor import clock_skew, gpu_speed, job_allocation, network_bandwidth, storage_checks
 from hpctrain.doctor.facts import Allocation, Container, Facts, Gpus, Mpi, Probe, Space
 from hpctrain.doctor.filesystem_type import type_of
-from hpctrain.doctor.finding import Finding, fold, name_ranks, worst
+from hpctrain.doctor.finding import Finding, worst
 from hpctrain.doctor.gpu_speed import GpuSpeed
 from hpctrain.doctor.import_probe import read
 from hpctrain.doctor.network_bandwidth import Measured
 from hpctrain.doctor.report import Report
 from hpctrain.doctor.run_checks import judge
 from hpctrain.doctor.software_checks import mpi_family
-from hpctrain.transport.topology import Topology
+from hpctrain.transport.topology import Topology, fold, name_ranks
 
 OPEN_MPI = "Open MPI v5.0.11, package: Open MPI someone"
 VERSIONS = {"hpctrain": "0.1.0", "python": "3.11.7", "torch": "2.6.0", "horovod": "0.28.1"}
