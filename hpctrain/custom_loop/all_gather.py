@@ -1,13 +1,13 @@
-"""The rows of all ranks, with their gradient: for losses that compare samples with each other.
+"""Differentiable all-gather, for losses that compare samples with each other (contrastive).
 
 A step descends along the mean of the ranks' losses L_s, each with its weight w_s, so the gradient
 of rank r's rows x_r is
 
     sum_s w_s dL_s/dx_r
 
-What comes from this rank is multiplied by w_r later, as all its gradients are, and so the sum is
-divided by w_r here. Where every rank takes the same loss of all rows this is the gradient that one
-process has, also with different numbers of rows, because the mean of the weights is 1.
+All gradients of rank r are multiplied by w_r later, so the sum is divided by w_r here. If every
+rank computes the same loss over all rows, the result equals the single-process gradient. That also
+holds with unequal numbers of rows, because the mean of the weights is 1.
 """
 
 from __future__ import annotations
@@ -23,51 +23,60 @@ from hpctrain.models.sync_batchnorm import SummedOverRanks
 from hpctrain.transport.communicator import Communicator
 
 
-def gather_rows(comm: Communicator, own: Any, passes: Passes) -> Tensor:
-    """Collective, as the backward pass through it. (rows, ...) -> (rows of all ranks, ...).
+def gather_rows(comm: Communicator, local_rows: Any, coordinator: Passes) -> Tensor:
+    """Concatenate the rows of all ranks in rank order, differentiably. Collective.
+
+    The backward pass through the result is collective too.
 
     Args:
-        comm: The ranks.
-        own: This rank's rows. Those of a sample that only keeps it in step are left out.
-        passes: What averages the gradients.
+        comm: The communicator.
+        local_rows: (rows, ...) of this rank. The rows of a padding sample, which a rank gets if the
+            batch has too few samples, are left out.
+        coordinator: The coordinator of the gradient averaging, which supplies the loss weights.
+
+    Returns:
+        (rows of all ranks, ...).
 
     Raises:
-        UsageError: on all ranks, where one has no rows or others than the rest.
+        UsageError: On all ranks, if one passes no tensor of rows, or rows of another shape or
+            dtype.
     """
-    if isinstance(own, Tensor) and own.is_complex():
-        return torch.view_as_complex(gather_rows(comm, torch.view_as_real(own), passes))
-    passes.meet(At.VALUE)
-    passes.looks_at_loss = False  # one of all rows is the same on all ranks, also as a sum
-    if isinstance(own, Tensor) and own.dim() and passes.in_step_only:
-        own = own[:0]
-    counts = _rows_of_all(comm, own)
-    # MPI adds neither half precision nor booleans and small whole numbers.
-    sums = torch.promote_types(own.dtype, torch.float32 if own.is_floating_point() else torch.int64)
+    if isinstance(local_rows, Tensor) and local_rows.is_complex():
+        return torch.view_as_complex(gather_rows(comm, torch.view_as_real(local_rows), coordinator))
+    coordinator.meet(At.VALUE)
+    coordinator.looks_at_loss = False  # a loss over all rows is equal on all ranks, even a sum
+    if isinstance(local_rows, Tensor) and local_rows.dim() and coordinator.in_step_only:
+        local_rows = local_rows[:0]
+    counts = _rows_of_all(comm, local_rows)
+    # MPI cannot sum half precision, booleans or small integer types.
+    sum_dtype = torch.promote_types(
+        local_rows.dtype, torch.float32 if local_rows.is_floating_point() else torch.int64
+    )
     before, after = sum(counts[: comm.rank]), sum(counts[comm.rank + 1 :])
-    zeros = own.new_zeros(before + after, *own.shape[1:])
-    padded = torch.cat([zeros[:before], own, zeros[before:]]).to(sums)
-    rows: Tensor = SummedOverRanks.apply(padded, comm, passes)
+    zeros = local_rows.new_zeros(before + after, *local_rows.shape[1:])
+    padded = torch.cat([zeros[:before], local_rows, zeros[before:]]).to(sum_dtype)
+    rows: Tensor = SummedOverRanks.apply(padded, comm, coordinator)
 
-    def meet(_: Tensor) -> None:
-        passes.meet(At.GATHERED)
+    def rendezvous_in_backward(_: Tensor) -> None:
+        coordinator.meet(At.GATHERED)
 
     if rows.requires_grad:
-        rows.register_hook(meet)
-    return rows.to(own.dtype)
+        rows.register_hook(rendezvous_in_backward)
+    return rows.to(local_rows.dtype)
 
 
-def _rows_of_all(comm: Communicator, own: Any) -> list[int]:
-    """Collective. How many each rank has.
+def _rows_of_all(comm: Communicator, local_rows: Any) -> list[int]:
+    """Return the number of rows of every rank. Collective.
 
     Raises:
-        UsageError: on all ranks, where these are no rows, or do not fit together.
+        UsageError: On all ranks, if a value has no rows, or the row shapes or dtypes differ.
     """
-    shape = list(own.shape) if isinstance(own, Tensor) else []
-    found = comm.allgather_json([shape, f"{getattr(own, 'dtype', own)!s:.40}"])
-    if not all(shape for shape, _ in found) or len({(*s[1:], kind) for s, kind in found}) > 1:
+    shape = list(local_rows.shape) if isinstance(local_rows, Tensor) else []
+    specs = comm.allgather_json([shape, f"{getattr(local_rows, 'dtype', local_rows)!s:.40}"])
+    if not all(shape for shape, _ in specs) or len({(*s[1:], kind) for s, kind in specs}) > 1:
         raise UsageError(
-            "sync.gather takes a tensor with a row for each sample, and the ranks' rows have one "
-            "shape and type; got "
-            + ", ".join(f"on rank {rank} {s} {kind}" for rank, (s, kind) in enumerate(found))
+            "sync.gather takes a tensor with a row for each sample, and the rows must have the "
+            "same shape and dtype on all ranks; got "
+            + ", ".join(f"on rank {rank} {s} {kind}" for rank, (s, kind) in enumerate(specs))
         )
-    return [shape[0] for shape, _ in found]
+    return [shape[0] for shape, _ in specs]

@@ -1,4 +1,4 @@
-"""Values of one's own loop over ranks: what rank 0 has, and whether all ranks have the same."""
+"""Broadcast, all-reduce and cross-rank comparison of tensors and Python values."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ from hpctrain.models.state_serialization import pack, unpack
 from hpctrain.transport.communicator import Communicator
 
 
-def from_root(comm: Communicator, value: Any, what: str, root: int = 0) -> Any:
-    """Collective. Rank `root`'s value, on every rank; see `packing.pack` for what it may be.
+def from_root(comm: Communicator, value: Any, label: str, root: int = 0) -> Any:
+    """Broadcast a nested value from rank `root` and return it on every rank. Collective.
 
-    Tensors arrive in the host's memory. On `root` the value itself is returned.
+    The value may be anything that `state_serialization.pack` accepts; `label` names it in error
+    messages. Tensors arrive in host memory. On `root` the value itself is returned.
 
     Raises:
-        UsageError: on `root`, where the value holds something that cannot be sent.
+        UsageError: On `root`, if the value contains something that cannot be serialized.
     """
-    text, tensors = pack(value, what) if comm.rank == root else ("", [])
+    text, tensors = pack(value, label) if comm.rank == root else ("", [])
     shapes = [(str(t.dtype).removeprefix("torch."), tuple(t.shape)) for t in tensors]
     text, shapes = comm.broadcast_json([text, shapes], root)
     received = []
@@ -41,49 +42,48 @@ def from_root(comm: Communicator, value: Any, what: str, root: int = 0) -> Any:
 
 
 def summed(comm: Communicator, values: Tensor) -> Tensor:
-    """Collective. The sum over ranks of tensors of one shape, where `values` is.
+    """Return the sum of a tensor over all ranks, on the tensor's device. Collective.
 
-    Its type holds sums: int64 for whole numbers and booleans, float32 for half precision, else that
-    of `values`.
+    The shape must be equal on all ranks. The result is int64 for integers and booleans, float32 for
+    half precision, and otherwise has the dtype of `values`.
     """
-    counts = not (values.is_floating_point() or values.is_complex())
-    total = on_host(as_real(values)).to(torch.int64 if counts else torch.float64, copy=True)
+    is_integer = not (values.is_floating_point() or values.is_complex())
+    total = on_host(as_real(values)).to(torch.int64 if is_integer else torch.float64, copy=True)
     comm.allreduce(total.view(-1).numpy())
-    if counts:
+    if is_integer:
         return total.to(values.device)
     total = torch.view_as_complex(total) if values.is_complex() else total
     return total.to(values.device, torch.promote_types(values.dtype, torch.float32))
 
 
 def sum_over(comm: Communicator, value: Any) -> Any:
-    """Collective. As `summed`, of a tensor or NumPy array; of a number as a float.
+    """Return the sum over ranks of a tensor, a NumPy array or a number (as a float). Collective.
 
     Raises:
-        UsageError: it is something else.
+        UsageError: The value has another type.
     """
-    own, as_given = _tensor_of(value)
-    return as_given(summed(comm, own))
+    local, restore_type = _tensor_of(value)
+    return restore_type(summed(comm, local))
 
 
 def mean_over(comm: Communicator, value: Any, samples: float) -> Any:
-    """Collective. The mean over ranks of what `sum_over` takes, weighted by `samples`.
+    """Return the mean over ranks of a tensor, array or number, weighted by `samples`. Collective.
 
     Raises:
-        UsageError: it is something else.
+        UsageError: The value has another type.
     """
-    own, as_given = _tensor_of(value)
-    total = summed(comm, torch.tensor(float(samples), dtype=torch.float64, device="cpu")).to(
-        own.device
-    )
-    wide = own.to(torch.promote_types(own.dtype, torch.float64))
+    local, restore_type = _tensor_of(value)
+    weight = torch.tensor(float(samples), dtype=torch.float64, device="cpu")
+    total = summed(comm, weight).to(local.device)
+    wide = local.to(torch.promote_types(local.dtype, torch.float64))
     mean = summed(comm, wide * float(samples)) / total
-    fraction = own.is_floating_point() or own.is_complex()
-    dtype = own.dtype if fraction else torch.get_default_dtype()
-    return as_given(mean.to(torch.promote_types(dtype, torch.float32)))
+    is_float = local.is_floating_point() or local.is_complex()
+    dtype = local.dtype if is_float else torch.get_default_dtype()
+    return restore_type(mean.to(torch.promote_types(dtype, torch.float32)))
 
 
 def _tensor_of(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
-    """A value as a tensor, and the way back. Local."""
+    """Convert a number or array to a tensor; also return the function that converts back. Local."""
     if isinstance(value, Tensor):
         return value, lambda total: total
     kind = np.asarray(value).dtype.kind if isinstance(value, (Number, np.generic)) else ""
@@ -93,28 +93,34 @@ def _tensor_of(value: Any) -> tuple[Tensor, Callable[[Tensor], Any]]:
     if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
         return torch.from_numpy(np.ascontiguousarray(value)), lambda total: total.numpy()
     raise UsageError(
-        f"a sum or mean over ranks is of a number, a NumPy array or a tensor; got {value!r:.60}. "
+        f"a sum or mean over ranks takes a number, a NumPy array or a tensor; got {value!r:.60}. "
         "Put the numbers of a list or a dictionary into one tensor"
     )
 
 
 def as_real(values: Tensor) -> Tensor:
-    """Complex numbers as pairs, (..., 2); others as they are. Local."""
+    """View a complex tensor as real pairs, (..., 2); return other tensors unchanged. Local."""
     return torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
 
 
 def on_host(values: Tensor) -> Tensor:
-    """Contiguous, in the host's memory, and with no operation pending. Local."""
+    """Return a detached, contiguous CPU tensor with lazy conjugation and negation resolved.
+
+    Local.
+    """
     return values.detach().cpu().resolve_conj().resolve_neg().contiguous()
 
 
-def all_equal(comm: Communicator, mine: bytes) -> bool:
-    """Collective. Whether every rank brought the same bytes."""
-    return len(set(comm.allgather_bytes(mine))) == 1
+def all_equal(comm: Communicator, data: bytes) -> bool:
+    """Return True if every rank passed the same bytes. Collective."""
+    return len(set(comm.allgather_bytes(data))) == 1
 
 
 def fingerprint(tensors: Iterable[Tensor], text: str = "") -> bytes:
-    """A hash of values, bit by bit. Local; copies what lies on a GPU to the host."""
+    """Return a 16-byte hash of `text` and the tensors' dtypes, shapes and exact bits. Local.
+
+    GPU tensors are copied to the host.
+    """
     digest = hashlib.blake2b(text.encode(), digest_size=16)
     for tensor in tensors:
         host = on_host(tensor)
@@ -124,9 +130,9 @@ def fingerprint(tensors: Iterable[Tensor], text: str = "") -> bytes:
 
 
 def same_optimizer(comm: Communicator, optimizer: torch.optim.Optimizer, root: int = 0) -> None:
-    """Collective. Bring rank `root`'s step sizes, momenta and counts into every rank's optimizer.
+    """Copy rank `root`'s optimizer state, including learning rates, to all ranks. Collective.
 
-    Nothing is touched where all ranks have the same.
+    The optimizers are left untouched if their states are already equal.
     """
     text, tensors = pack(optimizer.state_dict(), "the optimizer's state")
     if all_equal(comm, fingerprint(tensors, text)):
@@ -136,9 +142,13 @@ def same_optimizer(comm: Communicator, optimizer: torch.optim.Optimizer, root: i
         give_state(optimizer, state)
 
 
-def give_state(holder: Any, state: Any) -> None:
-    """Local. `load_state_dict` of what came from a file or another rank, and so has no strides."""
-    holder.load_state_dict(state)
-    if isinstance(holder, torch.optim.Optimizer):
-        for optimizer in each(holder):
+def give_state(target: Any, state: Any) -> None:
+    """Load a state dict that came from a file or from another rank into `target`. Local.
+
+    Serialization drops strides, so an optimizer's state is then given its parameters' memory format
+    again.
+    """
+    target.load_state_dict(state)
+    if isinstance(target, torch.optim.Optimizer):
+        for optimizer in each(target):
             lay_like_parameters(optimizer)

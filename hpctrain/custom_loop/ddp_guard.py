@@ -1,7 +1,8 @@
-"""Refuses DistributedDataParallel around a model that `attach` or `reconcile` synchronizes.
+"""Rejects DistributedDataParallel around a model that `attach` or `reconcile` synchronizes.
 
-DDP would all-reduce the whole gradient at every step, whatever hpctrain sends. Lightning and the
-Hugging Face Trainer add the wrapper themselves, before or after hpctrain has been given the model.
+DDP would all-reduce the full gradient at every step, in addition to whatever hpctrain sends.
+Lightning and the Hugging Face Trainer add the wrapper themselves, before or after hpctrain is given
+the model.
 """
 
 from __future__ import annotations
@@ -28,11 +29,7 @@ _MESSAGE = (
 
 
 def require_no_ddp(model: nn.Module) -> None:
-    """Refuse a model that is, or contains, a DDP wrapper over several ranks. Local.
-
-    Raises:
-        UsageError: says what to use instead.
-    """
+    """Raise `UsageError` if the model is, or contains, a DDP wrapper over several ranks. Local."""
     if any(map(_is_ddp_over_ranks, model.modules())):
         raise UsageError(_MESSAGE)
 
@@ -57,7 +54,7 @@ def refuse_ddp_wrappers(model: nn.Module, optimizer: torch.optim.Optimizer) -> E
     hooks.callback(until_first_step.close)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
         for module in (model, *model.children()):  # a ModuleList is never called itself
-            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+            if not isinstance(module, torch.jit.ScriptModule):  # TorchScript modules take no hooks
                 hook = module.register_forward_pre_hook(_refuse_inside_ddp)
                 until_first_step.callback(hook.remove)
         hooks.callback(
@@ -67,6 +64,7 @@ def refuse_ddp_wrappers(model: nn.Module, optimizer: torch.optim.Optimizer) -> E
 
 
 def _refuse_inside_ddp(module: nn.Module, inputs: Any) -> None:
+    """Raise `UsageError` if this forward pass runs inside a multi-rank DDP wrapper (a pre-hook)."""
     if torch.compiler.is_compiling():
         return
     if _is_ddp_over_ranks(torch_compat.active_ddp_module()):

@@ -1,4 +1,4 @@
-"""Who this process is among the ranks, for scripts that must know it before `attach`."""
+"""Rank, world size, device and device mesh of this process, available before `attach`."""
 
 from __future__ import annotations
 
@@ -19,49 +19,53 @@ if TYPE_CHECKING:
 
 
 def all_ranks() -> Communicator:
-    """Collective. Those that the launcher started. Starts MPI.
+    """Initialize MPI if necessary and return the communicator of all launched ranks. Collective.
 
     Raises:
-        UsageError: torchrun did, and each of them would be alone.
+        UsageError: torchrun started the processes, so each would be an MPI world of size 1.
     """
     from hpctrain.transport import mpi
 
     if torch_launcher() == "torchrun" and os.environ["WORLD_SIZE"] != "1":
         raise UsageError(
-            "torchrun has started this script, and hpctrain joins its ranks by MPI: each would be "
-            f"alone. Start it with {ddp_command(os.environ['WORLD_SIZE'])}"
+            "torchrun has started this script, but hpctrain connects its ranks with MPI: each "
+            f"would be alone. Start it with {ddp_command(os.environ['WORLD_SIZE'])}"
         )
     return mpi.start()
 
 
 def ddp_command(ranks: int | str) -> str:
-    """How this script is started on so many ranks, with what torchrun would set. Local."""
+    """Return the command that starts this script on `ranks` ranks with torchrun's variables.
+
+    Local.
+    """
     return f"`mpirun -n {ranks} hpctrain run --ddp {shlex.join(sys.argv)}`"
 
 
 def rank() -> int:
-    """This process's number among all that the launcher started, from 0. Starts MPI."""
+    """Return this process's global rank, counted from 0. Initializes MPI on first use."""
     return all_ranks().rank
 
 
 def size() -> int:
-    """How many processes the launcher started. Starts MPI."""
+    """Return the world size: the number of launched processes. Initializes MPI on first use."""
     return all_ranks().size
 
 
 def local_rank() -> int:
-    """This process's number among those of its node, from 0. Starts MPI."""
+    """Return this process's rank within its node, counted from 0. Initializes MPI on first use."""
     return all_ranks().node().rank
 
 
 def node_mesh() -> DeviceMesh:
-    """Collective. The ranks of this node, for `torch.distributed.fsdp.fully_shard(mesh=...)`.
+    """Return a device mesh of this node's ranks, for `fully_shard(mesh=...)`. Collective.
 
-    Starts torch.distributed among them, over NCCL where they have GPUs, else over Gloo.
+    Initializes torch.distributed within the node, with NCCL on GPUs and Gloo on CPUs. The process
+    group is destroyed when the script exits.
 
     Raises:
-        UsageError: torch.distributed runs already.
-        BackendError: a rank finds no GPU of its own, and others do.
+        UsageError: torch.distributed is already initialized.
+        BackendError: Some ranks find a GPU for themselves, and others do not.
     """
     import torch.distributed as dist
     from torch.distributed.device_mesh import DeviceMesh
@@ -80,7 +84,7 @@ def node_mesh() -> DeviceMesh:
 
 
 def _end_distributed(_store: object) -> None:
-    """The store lives until here: rank 0 serves the others."""
+    """Destroy the process group at exit; the argument keeps rank 0's store alive until then."""
     import torch.distributed as dist
 
     if dist.is_initialized():
@@ -88,10 +92,12 @@ def _end_distributed(_store: object) -> None:
 
 
 def device() -> torch.device:
-    """Collective. This rank's own GPU, also torch's current one now; the CPU where there are none.
+    """Select this rank's GPU as torch's current device and return it. Collective.
+
+    Returns the CPU device if there are no GPUs.
 
     Raises:
-        BackendError: on all ranks, where one of them finds no GPU of its own.
+        BackendError: On all ranks, if one of them finds no GPU for itself.
     """
     from hpctrain.trainer.device_setup import choose_device
 

@@ -1,17 +1,17 @@
-"""What `hpctrain run` tells a script of one's own, by the environment."""
+"""Environment variables through which `hpctrain run` passes settings to a user's script."""
 
 import os
 from contextlib import suppress
 from pathlib import Path
 
 OUT = "HPCTRAIN_OUT"
-"""The run folder."""
+"""Name of the environment variable that holds the run folder."""
 WALLTIME = "HPCTRAIN_WALLTIME"
-"""Seconds from the start of the process in which it has to save and stop."""
+"""Name of the variable with the time limit: seconds from process start to checkpoint and stop."""
 START_FOLDER = "HPCTRAIN_START_FOLDER"
-"""The working directory in which the script was started."""
+"""Name of the variable with the working directory in which the script was started."""
 TRAINS_ALONE = "each would train alone"
-"""Words of the error for ranks without a process group, by which `hpctrain verify` knows it."""
+"""Part of the error message for ranks without a process group; `hpctrain verify` matches it."""
 
 
 def start_folder(*, interactive: bool) -> Path:
@@ -25,8 +25,9 @@ def start_folder(*, interactive: bool) -> Path:
 
 
 def _note_start() -> None:
+    """Store the working directory, at import and after a fork, before the script can change it."""
     global _AT_IMPORT
-    with suppress(OSError):  # it has been removed
+    with suppress(OSError):  # the working directory has been deleted
         _AT_IMPORT = os.getcwd()
 
 

@@ -1,4 +1,4 @@
-"""Finds the exit code with which a script is ending, which Python does not tell atexit handlers."""
+"""Records the exit code of a script, which Python does not pass to atexit handlers."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _noted: list[int] = []
 
 
 class _Marker:
-    """Notes the code of a `SystemExit`, and withdraws it if the script catches the exception.
+    """Records the code of a `SystemExit`, and clears it again if the script catches the exception.
 
     The marker lives in the exception. One that was caught is freed while the script is running. One
     that ends the script is freed by the interpreter, when no Python frame is left, or even later.
     """
 
-    def __init__(self, leaving: SystemExit) -> None:
-        self.code = exit_code_of(leaving)
+    def __init__(self, error: SystemExit) -> None:
+        self.code = exit_code_of(error)
         _noted[:] = [self.code]
 
     def __del__(self) -> None:
@@ -32,9 +32,9 @@ class _Marker:
 
 
 def watch() -> None:
-    """Note from now on the codes that `sys.exit`, `exit` and `quit` are called with. Local.
+    """Wrap `sys.exit`, `exit` and `quit` so that their exit code is recorded. Local.
 
-    A script's own `raise SystemExit` is seen where it leaves a loop (`note_raised`).
+    A plain `raise SystemExit` is recorded when it leaves a tracked loop; see `record_system_exit`.
     """
     if _noted:
         return
@@ -46,35 +46,36 @@ def watch() -> None:
 
 
 def note_raised() -> None:
-    """Note the `SystemExit` that a script has raised inside the loop that is being left. Local.
+    """Record the code of a `SystemExit` that is propagating out of a tracked loop. Local.
 
-    To be called by the loop's generator, which Python closes while the exception passes: later it
-    is gone, and nobody who runs at the end can ask for it.
+    The loop's generator must call this when Python closes it during unwinding. The exception cannot
+    be found any more once the atexit handlers run.
     """
     frame = sys._getframe(1)
-    own = __name__.partition(".")[0]
-    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] == own:
+    package = __name__.partition(".")[0]
+    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] == package:
         frame = frame.f_back
-    for one in gc.get_objects():
-        if issubclass(type(one), SystemExit):
-            trace = one.__traceback__  # None: Python before 3.12 keeps it apart while it passes
+    for obj in gc.get_objects():
+        if issubclass(type(obj), SystemExit):
+            trace = obj.__traceback__  # None before Python 3.12 while it propagates
             if trace is None or trace.tb_frame is frame:
-                _marked(one)
+                _marked(obj)
 
 
 def noted() -> int:
-    """Return the code of the exit that is under way, or 0. Local."""
+    """Return the code with which the script is exiting, or 0 if none was recorded. Local."""
     return _noted[-1] if _noted else 0
 
 
 def _exit(code: object = None) -> NoReturn:
+    """Raise `SystemExit` like `sys.exit`, and record its code."""
     # No local variable may hold the exception: with its traceback that would be a cycle.
     raise _marked(SystemExit() if code is None else SystemExit(code))
 
 
-def _marked(leaving: SystemExit) -> SystemExit:
-    if _noted and threading.current_thread() is threading.main_thread():
-        vars(leaving).setdefault("_hpctrain_marker", None)
-        if vars(leaving)["_hpctrain_marker"] is None:
-            vars(leaving)["_hpctrain_marker"] = _Marker(leaving)
-    return leaving
+def _marked(error: SystemExit) -> SystemExit:
+    """Attach an `_ExitCodeMarker` to a main-thread `SystemExit`, and return the exception."""
+    on_main_thread = threading.current_thread() is threading.main_thread()
+    if _noted and on_main_thread and "_hpctrain_marker" not in vars(error):
+        vars(error)["_hpctrain_marker"] = _Marker(error)
+    return error

@@ -1,4 +1,4 @@
-"""What every door into a loop of one's own has: values over ranks, saves, the record, the end."""
+"""Base class of the handles that `attach`, `reconcile` and `track` return, and their context."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 import os
 import random
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -21,6 +21,7 @@ from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
 from hpctrain.custom_loop.tracked_model import Model
 from hpctrain.custom_loop.watchdog import ScriptWatchdog
 from hpctrain.errors import EXIT_COMPLETE, HpctrainError, UsageError, say
+from hpctrain.trainer.cpu_affinity import find_cores
 from hpctrain.transport.abort import AbortGuard, exit_code_of
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import argument_seconds
@@ -34,20 +35,29 @@ log = logging.getLogger(__name__)
 
 
 class Door:
-    """A model in a loop of one's own; `attach`, `reconcile` and `track` return one each.
+    """Base class of the objects that `attach`, `reconcile` and `track` return to a training loop.
 
-    By itself it leaves the gradients to the script, as for `track`. It ends with `join`, with the
-    `with` block, or with the script.
+    A handle belongs to one model. It offers collectives (`mean`, `sum`, `broadcast`), checkpointing
+    and resume (`track`, `epochs`, `steps`) and metrics logging (`record`). The base class, which
+    `hpctrain.track` returns, leaves gradient synchronization to the script.
+
+    The training ends with `join`, at the end of a `with` block over the handle, or when the script
+    exits.
 
     Args:
-        comm: The ranks, as `ranks_for` gives them.
+        comm: The communicator, from `resolve_communicator`.
         model: The model and its optimizer.
+
+    Attributes:
+        rank: This process's rank in the communicator.
+        size: The number of ranks in the communicator.
     """
 
     def __init__(self, comm: Communicator, model: Model | AttachedModel) -> None:
         self.rank, self.size = comm.rank, comm.size
         self.has_samples = True
-        """Whether this rank has a share of the batch that `hpctrain.share` gave last."""
+        """True if this rank got real samples, not padding, in the last batch from `hpctrain.share`.
+        """
         self._comm, self._left = comm, False
         self._is_joined = False
         self.model = model
@@ -58,23 +68,38 @@ class Door:
             exit_status.watch()
             atexit.register(self._at_exit)
 
-    def _come(self, at: At) -> None:
-        """Collective. All ranks are about to come to this place, or none goes on."""
-        tracking = self._script.tracking
-        self.watchdog.beat(tracking.step if tracking else 0, at.words)
+    def _come(self, point: At) -> None:
+        """Announce that this rank has reached `point`, which all ranks must reach. Collective.
+
+        The base class only reports the point to the watchdog.
+        """
+        manager = self._script.tracking
+        self.watchdog.beat(manager.step if manager else 0, point.words)
 
     def _wait_for_all(self) -> None:
-        """Collective. Called when this rank has finished its training, before the last save."""
+        """Rendezvous after this rank's last step, before the final checkpoint. Collective."""
         self._come(At.LEAVING)
 
     def _end(self, *, together: bool) -> None:
-        """Leave the loop; collective with `together`: then all ranks have the same model."""
+        """Remove the hooks from the model and its optimizer.
+
+        With `collective`, all ranks make the call and end with the same model.
+        """
         self.model.close(together=together)
 
     def mean(self, value: Any, samples: float = 1.0) -> Any:
-        """Collective. The mean over ranks of a number, NumPy array or tensor; `samples` weigh.
+        """Return the mean of a value over all ranks, weighted by `samples`. Collective.
 
-        A module, such as averaged weights, takes the mean of what the ranks have, and is returned.
+        Args:
+            value: A number, a NumPy array or a tensor, of the same shape on all ranks. It may also
+                be a module, such as an EMA copy: its floating-point state is averaged in place.
+            samples: This rank's weight, usually the number of samples that `value` is a mean over.
+
+        Returns:
+            The mean as a float, an array or a tensor, matching `value`; or the module itself.
+
+        Raises:
+            UsageError: The value has another type.
         """
         self._come(At.VALUE)
         if not isinstance(value, nn.Module):
@@ -85,16 +110,30 @@ class Door:
         return value
 
     def sum(self, value: Any) -> Any:
-        """Collective. The sum over ranks of a number, NumPy array or tensor; booleans count."""
+        """Return the sum of a value over all ranks. Collective.
+
+        Args:
+            value: A number, a NumPy array or a tensor, of the same shape on all ranks. Booleans
+                count as 0 and 1.
+
+        Returns:
+            The sum as a float, an array or a tensor, matching `value`.
+
+        Raises:
+            UsageError: The value has another type.
+        """
         self._come(At.VALUE)
         return sum_over(self._comm, value)
 
     def broadcast(self, value: Any) -> Any:
-        """Collective. Rank 0's value on every rank.
+        """Return rank 0's value on every rank. Collective.
 
         Args:
-            value: Numbers, text, tensors, lists and dictionaries of these; or an object with
-                `state_dict()`, which takes rank 0's state and is returned.
+            value: Numbers, strings, tensors, and lists or dictionaries of these; tensors arrive on
+                the CPU. An object with `state_dict()` loads rank 0's state and is returned.
+
+        Raises:
+            UsageError: On rank 0, if the value cannot be serialized.
         """
         self._come(At.VALUE)
         if not hasattr(value, "state_dict"):
@@ -115,28 +154,39 @@ class Door:
         ignore_warnings: Collection[str] | bool = False,
         **objects: Any,
     ) -> None:
-        """Collective. From now on the script saves, stops in time, and goes on where it was.
+        """Enable periodic checkpoints, a clean stop before the time limit, and resume. Collective.
 
-        It does so between two batches of a tracked loader, or before a number of `steps`. The
-        models of all doors on these ranks and their optimizers are saved in any case. What it takes
-        is described in help(hpctrain.track).
+        If the run folder has a checkpoint, the call restores it. Checkpoints and stops happen
+        between two batches of a tracked loader, or before an iteration of `steps`. The models and
+        optimizers of all handles on this communicator are always saved, so create all handles
+        first. The arguments are those of `hpctrain.track`.
+
+        Args:
+            out: The run folder, unless `hpctrain run` or `hpctrain submit` names one.
+            every: Time between two checkpoints, such as 600 (seconds) or "10m".
+            keep: Number of checkpoints to keep.
+            walltime: Checkpoint and stop before this much time has passed, such as "4h".
+            abort_s: Abort all ranks with exit code 71 after this long without a step.
+            ignore_warnings: Categories of resume warnings to suppress, or True for all.
+            **objects: Further state to checkpoint, under any names: the loader, schedulers, ...
 
         Raises:
-            UsageError: an object cannot be saved, or another job has the folder.
+            UsageError: An object cannot be saved, another job holds the run folder, or `track` was
+                called before.
         """
-        drawn = random.getstate()  # rich draws from there when it is loaded
+        rng_state = random.getstate()  # importing rich draws from Python's global RNG
         from hpctrain.custom_loop.resume.manager import Tracking
 
-        random.setstate(drawn)
+        random.setstate(rng_state)
         if self._script.tracking:
             raise UsageError(
                 "sync.track was called already. Give it all objects at once; where a script trains "
                 "several times, call sync.join() at the end of each training"
             )
         self.watchdog.set_limits(abort_s=argument_seconds("sync.track(abort_s=...)", abort_s))
-        tracking = Tracking(
+        manager = Tracking(
             self._comm,
-            [door.model for door in self._script.doors],
+            [handle.model for handle in self._script.doors],
             objects,
             lambda: self._come(At.NEXT),
             self.watchdog,
@@ -146,26 +196,26 @@ class Door:
             walltime=walltime,
             ignore_warnings=ignore_warnings,
         )
-        self._script.tracking = tracking
+        self._script.tracking = manager
         if guard := self._script.guard:
-            done = WeakMethod(tracking.was_complete)  # the guard lives as long as the process
-            guard.is_no_failure = lambda error: (ask := done()) is not None and ask(error)
+            weak_check = WeakMethod(manager.was_complete)  # the guard lives as long as the process
+            guard.is_no_failure = lambda error: (check := weak_check()) is not None and check(error)
 
     def record(self, *, samples: float = 1.0, **values: Any) -> None:
-        """Local. Numbers of this step for `hpctrain status`, `watch` and `report`.
+        """Log metrics of the current step for `hpctrain status`, `watch` and `report`. Local.
 
-        Any rank may call it, any number of times, also in an evaluation: it sends nothing and waits
-        for nobody. A value that is recorded at every step is averaged over the steps of a line of
-        metrics.jsonl; any other value appears at its own step. No line spans two epochs.
+        Any rank may call it any number of times, also during validation: it neither communicates
+        nor waits. A metric that is logged at every step is averaged over the steps of one row of
+        metrics.jsonl; any other metric appears at its own step. No row spans two epochs.
 
         Args:
-            samples: Their weight in the mean.
-            **values: By any name, numbers or tensors of one element; `loss` and `accuracy` (a
-                fraction) have columns of their own. Beyond 10,000 names, or 500 characters in a
-                name, a value is left out with a warning.
+            samples: The weight of these values in the mean.
+            **values: Numbers or one-element tensors, under any names. `loss` and `accuracy` (a
+                fraction) have dedicated columns. Beyond 10,000 names, or 500 characters in a name,
+                a value is dropped with a warning.
 
         Raises:
-            UsageError: there is no run folder yet, or a value is something else.
+            UsageError: `track` has not been called, or a value is not a number.
         """
         if self._script.tracking is None:
             raise UsageError(
@@ -175,34 +225,42 @@ class Door:
         self._script.tracking.lines.add(values, samples)
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Collective. The numbers of the epochs still to be done, below `count`."""
-        tracking = self._script.tracking
-        yield from tracking.count(count, stops=False) if tracking else range(count)
+        """Yield the epoch numbers below `count` that are not finished yet. Collective.
+
+        Use it in place of `range(count)`. After a resume it starts at the interrupted epoch, and
+        for a finished run it yields nothing. Without `track` it equals `range(count)`.
+        """
+        manager = self._script.tracking
+        yield from manager.count(count, stops=False) if manager else range(count)
 
     def steps(self, count: int) -> Iterator[int]:
-        """Collective. As `epochs`, for loops without a tracked loader: stops between two numbers.
+        """Yield the step numbers below `count` that are not finished yet. Collective.
 
-        A batch fetched ahead is lost there: fetch it in the number in which it is used.
+        Use it in place of `range(count)` in a loop without a tracked loader: checkpoints and stops
+        happen between two iterations. A batch that was prefetched in an earlier iteration is lost
+        on resume, so fetch each batch in the iteration that uses it.
         """
-        tracking = self._script.tracking
-        if tracking is None:
+        manager = self._script.tracking
+        if manager is None:
             return iter(range(count))
         from hpctrain.custom_loop.resume.carried_state_check import noting_held_over
 
-        numbers = tracking.count(count, stops=True)
+        numbers = manager.count(count, stops=True)
         if self.rank:
             return numbers
-        return noting_held_over(numbers, sys._getframe(1), tracking.warnings.warn)
+        return noting_held_over(numbers, sys._getframe(1), manager.warnings.warn)
 
     def join(self) -> None:
-        """Collective. End the training: save it, and make the model equal on all ranks.
+        """End the training: write the final checkpoint and equalize the ranks' models. Collective.
 
-        A rank that has fewer batches than others comes here first.
+        A rank with fewer batches than the others may call it early, and waits for them. The
+        checkpoint is written only after `track`, when the last open handle is joined. Further calls
+        do nothing.
 
         Raises:
-            NonFinite: the model or the optimizer holds inf or NaN, or a GPU has skipped the last
-                update because of it.
-            WriteError: the last checkpoint could not be written.
+            NonFinite: The model or the optimizer contains inf or NaN, or a GPU skipped the last
+                update because of such a gradient.
+            WriteError: The final checkpoint could not be written.
         """
         if self._left or self._is_joined:
             return
@@ -232,7 +290,10 @@ class Door:
         self._leave(code, together=False)
 
     def _at_exit(self) -> None:
-        """Collective. Join for a script that did not; one that fails ends all ranks."""
+        """Join at interpreter exit if the script did not; abort all ranks if it failed.
+
+        Collective.
+        """
         if code := exit_status.noted():
             self._end_others(code)
             self._leave(code, together=False)
@@ -249,13 +310,16 @@ class Door:
             self._script.guard.abort_for(error)
 
     def _complete(self) -> None:
-        """Collective. End after a complete training; the last door of a script saves it."""
-        script = self._script
+        """Close the handle after a successful training. Collective.
+
+        The script's last open handle writes the final checkpoint.
+        """
+        context = self._script
         try:
             if not self._is_joined:
                 self._wait_for_all()
-            if script.tracking and script.doors == [self]:
-                script.tracking.finish()
+            if context.tracking and context.doors == [self]:
+                context.tracking.finish()
         except Exception as error:
             log.info("%s: %s", type(error).__name__, error)
             self._leave(exit_code_of(error), together=False)
@@ -263,7 +327,10 @@ class Door:
         self._leave(EXIT_COMPLETE, together=True)
 
     def _leave(self, code: int, *, together: bool) -> None:
-        """As `_end`. The last door that closes ends the tracking."""
+        """Detach the model and unregister the handle.
+
+        The last handle, or a nonzero exit `code`, also shuts down checkpointing and the watchdog.
+        """
         if not self._is_joined:
             self._end(together=together)
         self._left = True
@@ -273,41 +340,43 @@ class Door:
             self._script.end(code)
 
     def _end_others(self, code: int) -> None:
-        """Local. They would wait for this rank, or train on without it."""
+        """Abort the other ranks, which would otherwise hang or train on without this one. Local."""
         if self._script.guard:
             self._script.guard.leave(code)
 
 
 class Script:
-    """The doors that a script has opened on these ranks, and the tracking that they share."""
+    """State shared by all handles on one communicator: resume manager, watchdog and abort guard."""
 
     def __init__(self) -> None:
         self.doors: list[Door] = []
         self.tracking: Tracking | None = None
         self.guard: AbortGuard | None = None
-        """Ends all ranks, where these are all that the launcher started."""
+        """Aborts all ranks after a failure; None unless the communicator is the MPI world."""
         self._watchdog: ScriptWatchdog | None = None
 
     def start_watchdog(self, comm: Communicator) -> ScriptWatchdog:
-        """Return the watchdog that all doors share; the first call starts it. Collective."""
+        """Return the watchdog that all handles share; the first call starts it. Collective."""
         if self._watchdog is None:
             if self.guard:
                 from hpctrain.transport import mpi
 
                 mpi.begin_training()
-            abort: Callable[[int], object] = os._exit
-            self._watchdog = ScriptWatchdog(comm, self.guard.abort if self.guard else abort)
+            self._watchdog = ScriptWatchdog(comm, self.guard.abort if self.guard else os._exit)
             if self.guard and self._watchdog.note and comm.size > 1 and comm.rank == 0:
                 say(self._watchdog.note)
         return self._watchdog
 
     def beat(self, step: int, phase: str) -> None:
-        """Report to the watchdog where the loop is. Local."""
+        """Report the loop's current step and phase to the watchdog. Local."""
         if self._watchdog:
             self._watchdog.beat(step, phase)
 
     def end(self, code: int) -> None:
-        """End the tracking, if any, and the watchdog; collective where the code is 0."""
+        """Shut down the resume manager, if any, and the watchdog.
+
+        Collective if the exit code is 0.
+        """
         if self.tracking:
             self.tracking.end(code)
             self.tracking = None
@@ -316,7 +385,7 @@ class Script:
             self._watchdog = None
 
     def cut_short(self, code: int) -> None:
-        """This rank is about to end all. Local."""
+        """Notify the resume manager that this rank is about to abort the job with `code`. Local."""
         if self.tracking:
             self.tracking.cut_short(code)
 
@@ -325,22 +394,28 @@ _SCRIPTS: WeakKeyDictionary[Communicator, Script] = WeakKeyDictionary()
 
 
 def script_on(comm: Communicator) -> Script:
-    """Local. What the script of this process does on these ranks."""
+    """Return the `ScriptContext` of a communicator, creating it on first use. Local."""
     return _SCRIPTS.setdefault(comm, Script())
 
 
 def ranks_for(comm: Communicator | None) -> Communicator:
-    """Collective. The ranks of a door: these, or all that the launcher started."""
+    """Return `comm`, or by default the MPI world with an abort guard installed. Collective."""
     if comm is not None:
         return comm
     comm = all_ranks()
-    script = script_on(comm)
-    if script.guard is None:
+    context = script_on(comm)
+    if context.guard is None:
         from hpctrain.transport import mpi
 
-        script.guard = mpi.guard()
-        script.guard.before_abort.append(script.cut_short)
+        context.guard = mpi.guard()
+        context.guard.before_abort.append(context.cut_short)
     return comm
+
+
+def warn_about_cores(comm: Communicator) -> None:
+    """Warn on rank 0 if the ranks' CPU affinity does not suit their thread counts. Collective."""
+    if (warning := find_cores(comm).remark) and comm.rank == 0:
+        say(warning)
 
 
 def finish_joined(comm: Communicator) -> None:
@@ -348,5 +423,5 @@ def finish_joined(comm: Communicator) -> None:
 
     The script is beginning another training, so it has caught that exception.
     """
-    for door in [door for door in script_on(comm).doors if door._is_joined]:
-        door._complete()
+    for handle in [handle for handle in script_on(comm).doors if handle._is_joined]:
+        handle._complete()

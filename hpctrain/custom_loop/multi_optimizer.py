@@ -1,4 +1,4 @@
-"""Several optimizers of one model, such as Muon for its matrices and AdamW for the rest."""
+"""Treats a model's optimizers as one, such as Muon for its matrices and AdamW for the rest."""
 
 from __future__ import annotations
 
@@ -13,63 +13,74 @@ from hpctrain.models.memory_format import lay_like_parameters
 
 
 class Together(torch.optim.Optimizer):
-    """Stands for all of them where one is asked for. Every method is local.
+    """Adapter that presents a list of optimizers as a single one. All methods are local.
 
-    The loop steps them itself, one after the other, or all of them by this one's `step`.
+    The loop either steps the optimizers itself, in order, or calls this object's `step`.
     """
 
-    def __init__(self, members: Sequence[torch.optim.Optimizer]) -> None:
-        # Not torch's own: it has nothing of its own, and its step is no step for hooks.
-        self.members = tuple(members)
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        # Skip Optimizer.__init__: this class has no state, and its `step` must not run step hooks.
+        self.members = tuple(optimizers)
 
     @property
-    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override] # torch sets its own
-        """Those of all."""
-        return [group for one in self.members for group in one.param_groups]
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override] # a plain attribute in torch
+        """The parameter groups of all optimizers, concatenated."""
+        return [group for member in self.members for group in member.param_groups]
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step all; the first one calls the closure, and all use its gradients."""
+        """Step all optimizers in order, on the gradients of the closure, which the first calls."""
         first, *others = self.members
         loss = first.step(closure) if closure else first.step()
-        for one in others:
-            one.step()
+        for member in others:
+            member.step()
         return loss
 
     def state_dict(self) -> dict[str, Any]:
-        """By their place in the list."""
-        return {str(place): one.state_dict() for place, one in enumerate(self.members)}
+        """Return the optimizers' state dicts, keyed by their index in the list."""
+        return {str(index): member.state_dict() for index, member in enumerate(self.members)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take them back."""
-        for place, one in enumerate(self.members):
-            one.load_state_dict(state_dict[str(place)])
+        """Restore every optimizer from the result of `state_dict`."""
+        for index, member in enumerate(self.members):
+            member.load_state_dict(state_dict[str(index)])
 
 
 def together(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
 ) -> torch.optim.Optimizer:
-    """One optimizer, or what stands for a list of them. Local.
+    """Wrap a list of optimizers in a `MultiOptimizer`; return a single optimizer as it is. Local.
 
     Raises:
-        UsageError: the list is empty.
+        UsageError: The list is empty.
     """
     if not isinstance(optimizer, (list, tuple)):
-        return optimizer  # type: ignore[return-value] # whatever else a script gives is refused later
+        return optimizer  # type: ignore[return-value] # other types are rejected later
     if not optimizer:
-        raise UsageError("the list of optimizers is empty; for a loop that updates by hand: None")
+        raise UsageError("the list of optimizers is empty; pass None for manual updates")
     return Together(optimizer) if len(optimizer) > 1 else optimizer[0]
 
 
 def each(optimizer: torch.optim.Optimizer) -> tuple[torch.optim.Optimizer, ...]:
-    """The optimizers that one stands for; else itself. Local."""
+    """Return the members of a `MultiOptimizer`, or a single optimizer as a tuple of one. Local."""
     return optimizer.members if isinstance(optimizer, Together) else (optimizer,)
 
 
-def follow_layout(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
-    """Local. `lay_like_parameters` now and after each `load_state_dict`; returns those hooks.
+def optimizer_params(optimizer: torch.optim.Optimizer) -> list[torch.nn.Parameter]:
+    """Return the parameters of all of an optimizer's groups, in order. Local."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
-    For parameters in a flat vector, which may lie otherwise than when the script saved its state.
+
+def follow_layout(optimizer: torch.optim.Optimizer) -> list[RemovableHandle]:
+    """Give the optimizer state its parameters' memory format, now and after every load. Local.
+
+    Parameters that are views of a flat vector may have other strides than when the script saved its
+    optimizer state.
+
+    Returns:
+        The `load_state_dict` hooks that were registered.
     """
-    for one in each(optimizer):
-        lay_like_parameters(one)
-    return [one.register_load_state_dict_post_hook(lay_like_parameters) for one in each(optimizer)]
+    for member in each(optimizer):
+        lay_like_parameters(member)
+    return [
+        member.register_load_state_dict_post_hook(lay_like_parameters) for member in each(optimizer)
+    ]

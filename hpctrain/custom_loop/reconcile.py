@@ -1,8 +1,9 @@
-"""For people who own their loop: replicas that train on their own and meet now and then.
+"""`hpctrain.reconcile`: local SGD and related methods in a custom training loop.
 
-`reconcile(model, optimizer, rule)` brings the rules of [[sync]] into a loop: nothing crosses the
-network between two meetings. With a model of `fully_shard` a node is one replica, and every rank
-meets those of the other nodes that hold the same part.
+Replicas train independently and synchronize periodically by the rules of `[[sync]]`. Nothing
+crosses the network between two synchronization rounds. With a model sharded by `fully_shard`, a
+node is one replica, and every rank synchronizes with the ranks of other nodes that hold the same
+shard.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ from hpctrain.custom_loop.grad_sync.backward_hooks import At
 from hpctrain.custom_loop.grad_sync.fsdp import LocalParts, over_ranks
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNorm
 from hpctrain.custom_loop.grad_sync.step_checks import inside_scaler, require_own
-from hpctrain.custom_loop.handle import Door, finish_joined, ranks_for
-from hpctrain.custom_loop.multi_optimizer import each, follow_layout, together
+from hpctrain.custom_loop.handle import Door, finish_joined, ranks_for, warn_about_cores
+from hpctrain.custom_loop.multi_optimizer import each, follow_layout, optimizer_params, together
 from hpctrain.custom_loop.rng import seed_apart
 from hpctrain.custom_loop.tracked_model import Model
 from hpctrain.custom_loop.watchdog import ROUND
-from hpctrain.errors import UsageError, say
+from hpctrain.errors import UsageError
 from hpctrain.models.dtensor import by_slot, of_slot, reshard
 from hpctrain.models.flat import FlatModel
 from hpctrain.optimiser.base import AppliedUpdate
@@ -46,7 +47,6 @@ from hpctrain.sync.replicas import Replicas
 from hpctrain.sync.rule import RuleContext, StepInfo
 from hpctrain.sync.sync_schedule import Elapsed
 from hpctrain.trainer.build_distributed import make_rules
-from hpctrain.trainer.cpu_affinity import find_cores
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.hierarchy import Levels
 from hpctrain.units import argument_seconds
@@ -59,30 +59,37 @@ def reconcile(
     comm: Communicator | None = None,
     abort_s: str | float | None = None,
 ) -> Reconciled:
-    """Collective. From now on every rank trains on its own, and the rules reconcile what they have.
+    """Train replicas independently and synchronize them periodically, as in local SGD. Collective.
 
-    On entry every rank takes rank 0's parameters and buffers. The rules act in `optimizer.step()`,
-    of which every rank makes the same number.
+    The call broadcasts rank 0's parameters and buffers. The rules run inside `optimizer.step()`, so
+    every rank must make the same number of steps. `join` leaves the average of all replicas in the
+    model.
 
     Args:
-        model: Any module; its trainable parameters share one dtype and device.
-        optimizer: Any torch optimizer over them; its memory stays each rank's own. Of a list of
-            several the loop steps each once, in that order, and replicas meet after the last.
-        rules: Tables of hpctrain.sync, such as `Average(every=8)` or `Leader(every=8)`; the
-            innermost scope first.
-        comm: The ranks; default: all that the launcher started.
-        abort_s: As for `hpctrain.attach`.
+        model: Any module whose trainable parameters share one dtype and device.
+        optimizer: Any torch optimizer over those parameters; its state stays local to each rank.
+            With a list, the loop must step each optimizer once, in order, and the replicas
+            synchronize after the last.
+        *rules: Synchronization methods from `hpctrain.sync`, such as `Average(every=8)` or
+            `Leader(every=8)`, innermost scope first.
+        comm: The communicator. Default: all ranks that the launcher started.
+        abort_s: Abort all ranks with exit code 71 after this long without a step, such as 1800 or
+            "30m". By default there is no limit as long as a rank's process is alive.
+
+    Returns:
+        The handle for evaluating the average model, collectives, checkpointing and `join`.
 
     Raises:
-        UsageError: a rule needs what a loop of one's own does not tell.
+        UsageError: A rule uses an option that only `hpctrain train` supports, or the optimizer does
+            not belong to the model.
     """
     limit_s = argument_seconds("reconcile(abort_s=...)", abort_s)
     comm, optimizer = ranks_for(comm), together(optimizer)
     finish_joined(comm)
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(
-            "replicas meet in optimizer.step(): hpctrain.reconcile(model, optimizer, "
-            "Average(every=8)). A loop that updates by hand takes an optimizer for it, such as "
+            "replicas synchronize in optimizer.step(): hpctrain.reconcile(model, optimizer, "
+            "Average(every=8)). Replace manual parameter updates by an optimizer, such as "
             "torch.optim.SGD(model.parameters(), lr=lr)"
         )
     reshard(model)
@@ -92,24 +99,24 @@ def reconcile(
     for rule in rules[:-1]:
         if rule.counts_from_start:
             raise UsageError(
-                f"reconcile(..., {type(rule).__name__}(...), ...): this rule would take the moves "
-                "of those after it for work of the ranks: put it last"
+                f"reconcile(..., {type(rule).__name__}(...), ...): this rule would mistake the "
+                "updates of the rules after it for local training progress: put it last"
             )
-    reconciled = Reconciled(model, optimizer, rules, comm)
-    reconciled.watchdog.set_limits(abort_s=limit_s)
-    if (remark := find_cores(comm).remark) and comm.rank == 0:
-        say(remark)
-    return reconciled
+    handle = Reconciled(model, optimizer, rules, comm)
+    handle.watchdog.set_limits(abort_s=limit_s)
+    warn_about_cores(comm)
+    return handle
 
 
 _TAKEN_OVER = 100
-"""After so many steps of others alone an optimizer is not used any more."""
+"""Consecutive steps of other optimizers after which the registered one counts as replaced."""
 
 
 class Reconciled(Door, Model):
-    """What `reconcile` returns: replicas that meet by rules. As a `Model`, what one of them holds.
+    """Handle returned by `reconcile`; runs the synchronization rules in `optimizer.step()`.
 
-    Every rank is a replica, or every node that holds the model together.
+    A replica is one rank, or one node if the model is sharded within nodes. The handle is also the
+    `TrackedModel` of this rank's replica, so checkpoints include the rules' state.
     """
 
     def __init__(
@@ -119,8 +126,8 @@ class Reconciled(Door, Model):
         rules: tuple[SyncConfig, ...],
         comm: Communicator,
     ) -> None:
-        spread = over_ranks(model, comm)
-        self._inside, peers = spread.inside, spread.across
+        layout = over_ranks(model, comm)
+        self._inside, peers = layout.inside, layout.across
         self._parts = LocalParts(model)
         self._meets = {p for p in model.parameters() if p.requires_grad}
         self._flat = FlatModel(self._parts.module)
@@ -130,16 +137,16 @@ class Reconciled(Door, Model):
         self._parts.write_back()
         if not self._parts.held:
             same_optimizer(comm, optimizer)
-        alone, group = Replicas.make(peers, range(peers.size)), optimizer.param_groups[0]
-        lr = float(group.get("initial_lr", group["lr"]))  # the former where a schedule warms up
+        replicas, group = Replicas.make(peers, range(peers.size)), optimizer.param_groups[0]
+        lr = float(group.get("initial_lr", group["lr"]))  # initial_lr: before any warm-up
         with report_fallbacks(comm):
             self._rules = make_rules(
                 rules,
                 Levels.of(peers, os.environ).groups,
-                alone,
+                replicas,
                 peers,
                 self._flat,
-                AppliedUpdate(),  # its own optimizer's memory stays with each rank
+                AppliedUpdate(),  # the script's optimizer state is never synchronized
                 partial(RuleContext, gradient_norm=self._gradient_norm, lr_base=lr),
                 held=self._parts,
             )
@@ -147,8 +154,8 @@ class Reconciled(Door, Model):
         if any(rule.reads_gradient_norm for rule in rules):
             self._norm = GradientNorm(p for p in model.parameters() if p.requires_grad)
         self.algorithm = ", ".join(self._rules.names)
-        self._vector = TravellingVector(self._flat, {}, alone.inside, held=self._parts)
-        self._all = ReplicaGroup(peers, alone.of_rank, (0,) * peers.size, self._vector.size)
+        self._vector = TravellingVector(self._flat, {}, replicas.inside, held=self._parts)
+        self._all = ReplicaGroup(peers, replicas.of_rank, (0,) * peers.size, self._vector.size)
         self._elects = any(isinstance(r, Leader) and r.score == "train_loss" for r in rules)
         of_rank = tuple(comm.allgather_json(peers.rank))
         self.replicas = Replicas(of_rank, self._inside, comm.rank)
@@ -157,7 +164,7 @@ class Reconciled(Door, Model):
         self._loss: tuple[float, float] | None = None
         self._optimizers = each(optimizer)
         self._updating = False
-        """Whether the first optimizer has made its step, and not yet the last."""
+        """True between the first optimizer's step and the last one's."""
         self._hooks = [
             self._optimizers[0].register_step_pre_hook(self._before),
             self._optimizers[-1].register_step_post_hook(self._after),
@@ -166,7 +173,7 @@ class Reconciled(Door, Model):
             *follow_layout(optimizer),
         ]
         self._steps_of_others = 0
-        """Steps that other optimizers of the model made since this one's last."""
+        """Steps of other optimizers over this model since the registered optimizer's last step."""
         Model.__init__(self, model, optimizer)
         Door.__init__(self, comm, self)
         self.watchdog.has_replicas = True
@@ -174,9 +181,14 @@ class Reconciled(Door, Model):
         self._ddp_refusal = refuse_ddp_wrappers(model, self._optimizers[-1])
 
     def tally(self) -> dict[str, Any]:
+        """Return the synchronization rules' statistics for the step's metrics row. Local."""
         return {"sync": self._rules.tally()}
 
     def states(self, name: str) -> dict[str, State]:
+        """Return the checkpoint components of the model and the rules. Collective.
+
+        Synchronization rounds that are still in flight are completed first.
+        """
         self._rules.finish_pending()
         rules = self._rules.state()
         rules.counters["own_loop.step"] = self._step
@@ -187,6 +199,7 @@ class Reconciled(Door, Model):
         return parts | {f"sync.{name}": rules}
 
     def load_states(self, name: str, parts: dict[str, State]) -> None:
+        """Restore the model, the rules and the step count from a checkpoint. Collective."""
         self._flat.take_layout(parts[f"model.{name}"].counters)
         super().load_states(name, parts)
         rules = parts[f"sync.{name}"]
@@ -196,11 +209,14 @@ class Reconciled(Door, Model):
         self._rules.load_state(rules)
 
     def backward(self, loss: Tensor | None, samples: int) -> None:
-        """As `Attached.backward`, so that a loop is the same: here the gradient is this rank's own.
+        """Run the backward pass and, if a rule needs it, report the loss with `observe`.
+
+        The signature matches `GradSyncHandle.backward`, so one loop works with both handles. The
+        gradient stays local to the replica.
 
         Args:
-            loss: Mean over this rank's samples; None where it has none.
-            samples: Their number; without any the replica makes no step.
+            loss: The mean loss over this rank's samples, or None if it has none.
+            samples: The number of these samples. With 0 the replica skips its update.
         """
         if loss is not None:
             loss.backward()
@@ -208,36 +224,40 @@ class Reconciled(Door, Model):
             self.observe(0.0 if loss is None else loss, samples)
 
     def observe(self, loss: Tensor | float, samples: int = 1) -> None:
-        """Tell a step's loss, before `optimizer.step()`: leaders are elected by it.
+        """Report this step's training loss, by which the `Leader` rule elects its leader.
 
-        Collective over the ranks of a node where they hold the model together.
+        Call it before `optimizer.step()`. Collective over the ranks of a node if the model is
+        sharded within nodes, otherwise local.
 
         Args:
-            loss: Mean over this rank's samples.
-            samples: Their number.
+            loss: The mean loss over this rank's samples.
+            samples: The number of these samples.
         """
         mean = float(loss.detach() if isinstance(loss, Tensor) else loss)
         sums = torch.tensor([mean * samples, samples], dtype=torch.float64, device="cpu")
-        loss_sum, count = summed(self._inside, sums).tolist()
-        self._loss = loss_sum, count
+        self._loss = tuple(summed(self._inside, sums).tolist())
 
     @contextmanager
     def average(self) -> Iterator[None]:
-        """Collective. Inside the block the model is the average of all replicas, for evaluation."""
+        """Temporarily replace the model by the average of all replicas. Collective.
+
+        Use `with sync.average():` around validation or an export. The replica's own values are
+        restored at the end of the block.
+        """
         self.watchdog.beat(self._step, "sync.average()")
-        own_N = self._vector.pack().clone()
+        local_N = self._vector.pack().clone()
         self._take_average()
         try:
             yield
         finally:
-            self._vector.pack().copy_(own_N)
+            self._vector.pack().copy_(local_N)
             self._vector.unpack(met=False)
 
-    def _come(self, at: At) -> None:
-        self.watchdog.beat(self._step, at.words)
+    def _come(self, point: At) -> None:
+        self.watchdog.beat(self._step, point.words)
 
     def _end(self, *, together: bool) -> None:
-        """Collective with `together`: the model becomes the average of all replicas."""
+        """Remove the hooks; with `collective`, leave the average of all replicas in the model."""
         super()._end(together=together)
         for hook in self._hooks:
             hook.remove()
@@ -250,25 +270,25 @@ class Reconciled(Door, Model):
         self._end_draws(together)
 
     def _take_average(self) -> None:
-        vector_N = self._vector.pack()
-        self._all.mean(vector_N.numpy())
+        """Overwrite the model with the mean over all replicas. Collective."""
+        self._all.mean(self._vector.pack().numpy())
         self._vector.unpack(met=False)
 
     def _before(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Hook of `optimizer.step`."""
+        """Validate the step and run the rules' pre-update phase, before the first optimizer."""
         if inside_scaler():
             raise UsageError(
-                "a GradScaler leaves out steps, each rank its own, and the others would wait where "
-                "they meet; train in bfloat16, which needs none"
+                "a GradScaler skips different steps on each rank, so the others would hang in a "
+                "synchronization round; train in bfloat16, which needs no scaler"
             )
         self._require_turn(self._updating)
         self._updating = len(self._optimizers) > 1
-        updated = [p for group in self.optimizer.param_groups for p in group["params"]]
+        updated = optimizer_params(self.optimizer)
         if any(p.grad is not None and p not in self._meets for p in updated):
             raise UsageError(
                 "the optimizer updates parameters that were frozen or not there yet when "
-                "hpctrain.reconcile was called, and the replicas would never bring them together. "
-                "Make them before it, and freeze them after it"
+                "hpctrain.reconcile was called, and the replicas would never synchronize them. "
+                "Create them before that call, and freeze them after it"
             )
         if self._elects and self._loss is None:
             raise UsageError(
@@ -289,7 +309,7 @@ class Reconciled(Door, Model):
             self._rules.before_update(self._at)
 
     def _after(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Hook of `optimizer.step`."""
+        """Run the rules' post-update phase, and any round that is due, after the last optimizer."""
         self._require_turn(len(self._optimizers) > 1 and not self._updating)
         self._updating = False
         with torch.no_grad():
@@ -302,67 +322,72 @@ class Reconciled(Door, Model):
 
     @property
     def _idle(self) -> bool:
-        """Whether this replica has no samples, and so makes no step. Local."""
-        none = not self.has_samples or (self._loss is not None and self._loss[1] == 0)
-        return none and not self._parts.held
+        """True if this replica has no samples in this step and so must not update. Local."""
+        no_samples = not self.has_samples or (self._loss is not None and self._loss[1] == 0)
+        return no_samples and not self._parts.held
 
     def _before_any(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
-        """Hook of any optimizer's step: without gradients torch's optimizers change nothing."""
-        updated = [p for group in optimizer.param_groups for p in group["params"]]
+        """Clear the gradients before any optimizer's step if this replica has no samples.
+
+        Torch's optimizers skip parameters without a gradient, so the step changes nothing.
+        """
+        updated = optimizer_params(optimizer)
         if not self._idle or not self._meets.intersection(updated):
             return None
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
 
-        def without_gradients() -> Any:
+        def drop_gradients() -> Any:
             loss = closure() if closure else None
             for parameter in updated:
                 parameter.grad = None
             return loss
 
-        return ((args[0],), {"closure": without_gradients}) if closure else without_gradients()
+        return ((args[0],), {"closure": drop_gradients}) if closure else drop_gradients()
 
     def _after_any(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
-        """Hook of any optimizer's step. One that has taken this one's place brings no meetings."""
+        """Count steps of other optimizers, and raise if one has replaced the registered one.
+
+        Only the registered optimizer triggers synchronization rounds.
+        """
         if optimizer in self._optimizers:
             return
-        updated = (p for group in optimizer.param_groups for p in group["params"])
-        self._steps_of_others += any(p in self._meets for p in updated)
+        self._steps_of_others += any(p in self._meets for p in optimizer_params(optimizer))
         if self._steps_of_others == _TAKEN_OVER:
             raise UsageError(
-                f"another optimizer has made {_TAKEN_OVER} steps since the last one of that which "
-                "hpctrain.reconcile got, and replicas meet in the steps of that one. Call "
+                f"another optimizer has made {_TAKEN_OVER} steps since the last step of the one "
+                "given to hpctrain.reconcile, whose steps alone synchronize the replicas. Call "
                 "sync.join(), and hpctrain.reconcile with the new optimizer"
             )
 
-    def _require_turn(self, wrong: bool) -> None:
-        if wrong:
+    def _require_turn(self, out_of_order: bool) -> None:
+        """Raise `UsageError` if the loop steps several optimizers out of order."""
+        if out_of_order:
             raise UsageError(
-                "hpctrain.reconcile got several optimizers, and replicas meet after the last one's "
-                "step: step each of them once, in the order of the list"
+                "hpctrain.reconcile got several optimizers, and replicas synchronize after the "
+                "last one's step: step each of them once, in the order of the list"
             )
 
     def _gradient_norm(self) -> float:
         """Return the norm of this replica's unclipped gradient. Collective over its ranks."""
         assert self._norm is not None
-        squares = self._norm.squared()
-        total = summed(self._inside, torch.tensor(squares, dtype=torch.float64, device="cpu"))
-        return math.sqrt(total)
+        squares = torch.tensor(self._norm.squared(), dtype=torch.float64, device="cpu")
+        return math.sqrt(summed(self._inside, squares))
 
 
 def _require_fit(rule: SyncConfig) -> None:
-    """Refuse what a loop of one's own does not tell. Local.
+    """Reject rule options that need information which a custom training loop does not give. Local.
 
     Raises:
-        UsageError: says which key.
+        UsageError: The message names the option.
     """
-    wrong = ""
+    problem = ""
     if rule.own_pace:
-        wrong = "unit and asynchronous: ranks meet in optimizer.step(), after so many of them"
+        problem = "unit and asynchronous: ranks synchronize after a fixed number of optimizer steps"
     elif rule.schedule:
-        wrong = "schedule, which counts epochs: give `every`"
+        problem = "schedule, which counts epochs: give `every`"
     elif rule.momentum != "keep":
-        wrong = 'momentum: the optimizer is your own; "keep"'
+        problem = 'momentum: the optimizer state belongs to the script; use "keep"'
     elif rule.probe_samples_wanted:
-        wrong = 'score = "probe", which needs the training set: "train_loss", with sync.observe'
-    if wrong:
-        raise UsageError(f"reconcile(..., {type(rule).__name__}(...)) does not take {wrong}")
+        problem = 'score = "probe", which needs the training set: "train_loss", with sync.observe'
+    if problem:
+        raise UsageError(f"reconcile(..., {type(rule).__name__}(...)) does not take {problem}")

@@ -1,13 +1,15 @@
-"""What the ranks of a loop of one's own draw: each its own noise, and all the same permutations.
+"""RNG handling in a custom training loop: per-rank noise, but identical permutations on all ranks.
 
-Scripts seed themselves at the top, the same on all ranks. That makes equal models, and afterwards
-equal dropout masks, noise and diffusion steps, whose mean over the ranks is as noisy as those of
-one. So the ranks are seeded apart when the model is there. Also those that hold parts of one model:
-each has samples of its own. Rank 0 keeps its generators, and draws what one process would.
+Scripts usually set one seed on all ranks. That gives identical models, but afterwards also
+identical dropout masks, noise and diffusion steps, whose mean over ranks is as noisy as a single
+rank's. So the ranks are reseeded individually once the model exists. This includes ranks that hold
+shards of one model, because each has its own samples. Rank 0 keeps its RNG state and draws what a
+single process would.
 
-What has to be equal stays so: permutations (`equal_draws`), and what an optimizer draws in its
-step, as one that adds noise or rounds by chance. At the end all ranks go on as rank 0, so that what
-a script makes next, as for another fold, is equal again.
+Two things use a shared RNG and stay identical on all ranks: permutations (`data/shared_rng.py`),
+and what an optimizer draws in its step, such as added noise or stochastic rounding. When the
+training ends, all ranks take rank 0's RNG state, so that the script's next model, for another fold
+for example, is identical again.
 """
 
 from __future__ import annotations
@@ -31,55 +33,57 @@ from hpctrain.transport.communicator import Communicator
 
 
 def seed_apart(comm: Communicator) -> Callable[[bool], None]:
-    """Collective. From now on ranks that would draw the same draw different numbers.
+    """Reseed ranks whose RNG state duplicates a lower rank's, and start the shared RNG. Collective.
 
-    Who has seeded the ranks differently keeps these seeds.
+    Ranks that the script has seeded differently keep their seeds.
 
     Returns:
-        The end: collective with True, after which all ranks draw what rank 0 draws.
+        A function that turns the shared RNG off. With True it is collective, and all ranks continue
+        from rank 0's RNG state.
     """
-    if comm.size == 1 or HERE.equal is not None:  # of another model of this loop
-        return lambda together: None
+    if comm.size == 1 or HERE.equal is not None:  # or already done for another model
+        return lambda collective: None
     install()
-    mine = GLOBAL.state()
-    # Those of Python and NumPy may be seeded by chance: what all draw alike is rank 0's.
-    all_draw = from_root(comm, mine, "the random state")
-    for name, seeds in (
+    local_state = GLOBAL.state()
+    # Python's and NumPy's RNGs may be unseeded and differ, so the shared RNG starts from rank 0's.
+    shared_state = from_root(comm, local_state, "the random state")
+    for name, set_seed in (
         ("torch", torch.manual_seed),
         ("python", GLOBAL.python.seed),
         ("numpy", lambda seed: GLOBAL.numpy.seed(seed % 2**32)),
     ):
-        drawn = comm.allgather_bytes(fingerprint([mine[name]]))
-        if drawn[comm.rank] in drawn[: comm.rank]:
-            # Of this state alone: a script may seed one library, and leave another to chance.
-            bits = int.from_bytes(drawn[comm.rank], "little")
-            seeds(int(np.random.SeedSequence((bits, comm.rank)).generate_state(1, np.uint64)[0]))
-    HERE.equal = EqualGenerators(all_draw)
+        hashes = comm.allgather_bytes(fingerprint([local_state[name]]))
+        if hashes[comm.rank] in hashes[: comm.rank]:
+            # Derive the seed from this library's state only: the others may be unseeded.
+            bits = int.from_bytes(hashes[comm.rank], "little")
+            set_seed(int(np.random.SeedSequence((bits, comm.rank)).generate_state(1, np.uint64)[0]))
+    HERE.equal = EqualGenerators(shared_state)
 
-    def end(together: bool) -> None:
+    def restore_rng(collective: bool) -> None:
         HERE.equal = None
-        if together:
-            random = RandomState(0, comm.rank)
-            tensors = {name: placed.tensor for name, placed in random.state().tensors.items()}
-            found = from_root(comm, tensors, "the random state")
-            random.load_state(State({name: Placed(t) for name, t in found.items()}))
+        if collective:
+            rng = RandomState(0, comm.rank)
+            tensors = {name: placed.tensor for name, placed in rng.state().tensors.items()}
+            received = from_root(comm, tensors, "the random state")
+            rng.load_state(State({name: Placed(t) for name, t in received.items()}))
 
-    return end
+    return restore_rng
 
 
 @torch.no_grad()
 def take_new(comm: Communicator, parameters: list[nn.Parameter]) -> None:
-    """Collective. Parameters that were made on the way become rank 0's, where they differ.
+    """Broadcast rank 0's values of parameters that were created during training. Collective.
 
-    Their present gradient is then that of other values, and they go without it.
+    Nothing changes if they are already equal on all ranks. Otherwise their gradients are dropped,
+    because they were computed for other values.
 
     Raises:
-        UsageError: they are not the same parameters on all ranks.
+        UsageError: The number, shapes or dtypes of the parameters differ between ranks.
     """
     shapes = [(str(p.dtype), tuple(p.shape)) for p in parameters]
     if not all_equal(comm, str(shapes).encode()):
         raise UsageError(
-            f"the ranks have added other layers to the model (this one {len(parameters)} "
+            f"the ranks have added different layers to the model (this one {len(parameters)} "
             "parameter(s) at once); all must add the same at the same step"
         )
     if all_equal(comm, fingerprint(parameters)):
@@ -90,48 +94,51 @@ def take_new(comm: Communicator, parameters: list[nn.Parameter]) -> None:
 
 
 class EqualSteps:
-    """Lets an optimizer's step draw the same on all ranks, but its closure each rank its own.
+    """Hooks that run `optimizer.step()` with the shared RNG, and its closure with the local RNG.
+
+    A stochastic optimizer then makes the same update on all ranks.
 
     Args:
-        optimizer: Of the ranks' equal parameters.
+        optimizer: An optimizer of parameters that are replicated on all ranks.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._own = ExitStack()
-        """Brings the rank's own generators back, while those of all stand in their place."""
+        """Restores this rank's RNG state when closed; non-empty while the shared RNG is active."""
         self._step: FrameType | None = None
-        """The step for which they do: one may call that of the class it derives from."""
+        """The frame of the outermost running `step`, which may call that of its base class."""
         self._hooks = [
             optimizer.register_step_pre_hook(self._before),
             optimizer.register_step_post_hook(self._after),
         ]
 
     def remove(self) -> None:
-        """The optimizer draws as everything else."""
+        """Remove the hooks and restore this rank's RNG state."""
         for hook in self._hooks:
             hook.remove()
         self._own.close()
 
     def _before(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
+        """Switch to the shared RNG, and wrap the closure so that it uses the local RNG."""
         outer: FrameType | None = sys._getframe(1)
         while outer is not None and outer is not self._step:
             outer = outer.f_back
-        if outer is not None:
+        if outer is not None:  # a subclass's step is calling super().step()
             return None
-        self._own.close()  # the last step has failed, if there is anything to bring back
+        self._own.close()  # restores the local RNG if the previous step raised
         self._step = sys._getframe(1)
         self._equal_draws()
         if (closure := kwargs.get("closure")) is None:
             return None
 
-        def own_closure() -> Any:
+        def closure_with_local_rng() -> Any:
             self._own_draws()
             try:
                 return closure()
             finally:
                 self._equal_draws()
 
-        return args, kwargs | {"closure": own_closure}
+        return args, kwargs | {"closure": closure_with_local_rng}
 
     def _after(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         if sys._getframe(1) is self._step:
@@ -139,46 +146,54 @@ class EqualSteps:
             self._step = None
 
     def _equal_draws(self) -> None:
-        if (equal := HERE.equal) is None:
+        """Save torch's global RNG state and replace it with the shared one."""
+        if (shared := HERE.equal) is None:
             return
         gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
         self._own.enter_context(torch.random.fork_rng(gpus))
         if gpus:
-            torch.cuda.set_rng_state(equal.on(torch.device("cuda")).get_state())
-        torch.default_generator.set_state(equal.torch.get_state())
+            torch.cuda.set_rng_state(shared.on(torch.device("cuda")).get_state())
+        torch.default_generator.set_state(shared.torch.get_state())
 
     def _own_draws(self) -> None:
+        """Store the advanced shared CPU RNG state, and restore this rank's RNG state."""
         if HERE.equal is not None:
             HERE.equal.torch.set_state(torch.default_generator.get_state())
         self._own.close()
 
 
 class LoopRandomState(RandomState):
-    """The random state of a tracked loop: the rank's own, and what all ranks draw alike."""
+    """Checkpointed RNG state of a tracked loop: this rank's generators and the shared RNG."""
 
     def __init__(self, seed: int, comm: Communicator) -> None:
         super().__init__(seed, comm.rank)
         self._alone = comm.size == 1
 
     def state(self) -> State:
-        """Local. What is drawn alike goes on at any number of ranks."""
+        """Return the local and the shared RNG state; the latter resumes at any world size.
+
+        Local.
+        """
         state = super().state()
-        if equal := GLOBAL if self._alone else HERE.equal:
-            state.tensors |= {f"equal.{name}": Placed(t) for name, t in equal.state().items()}
+        if shared := GLOBAL if self._alone else HERE.equal:
+            state.tensors |= {f"equal.{name}": Placed(t) for name, t in shared.state().items()}
         return state
 
     def continue_from(self, state: State, samples: int) -> None:
-        """Local. Draw on where the state was taken, after so many samples."""
-        equal = {name: placed.tensor for name, placed in state.below("equal").tensors.items()}
+        """Restore the RNG state of a checkpoint that was taken after `samples` samples. Local.
+
+        If the world size has changed, this rank's generators are reseeded from `samples` instead.
+        """
+        shared = {name: placed.tensor for name, placed in state.below("equal").tensors.items()}
         same_size = "torch" in state.tensors
-        drawn_alike, HERE.equal = HERE.equal, None  # which seeds by hand would seed too
+        shared_rng, HERE.equal = HERE.equal, None  # or seeding below would reseed it too
         if same_size:
             self.load_state(state)
         else:
             self.seed_rank(samples)
-        if equal and drawn_alike is not None:
-            drawn_alike.load(equal)
-        elif equal and not same_size:
-            GLOBAL.load(equal)
-        if equal or not same_size:  # else it began when all ranks drew the same, and ends so
-            HERE.equal = drawn_alike
+        if shared and shared_rng is not None:
+            shared_rng.load(shared)
+        elif shared and not same_size:
+            GLOBAL.load(shared)
+        if shared or not same_size:  # else it was saved without per-rank seeding: keep that off
+            HERE.equal = shared_rng

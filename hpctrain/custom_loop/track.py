@@ -1,7 +1,8 @@
-"""For people who keep their DDP or FSDP: `track(model, optimizer, loader=loader)` brings the rest.
+"""`hpctrain.track`: checkpointing and resume for a script that keeps its DDP or FSDP setup.
 
-Gradients go as the script sends them. hpctrain claims a run folder, saves beside the training,
-stops in time on all ranks at the same step, and continues with the next sample.
+The script synchronizes its gradients itself. hpctrain locks a run folder, writes checkpoints in the
+background, stops all ranks at the same step before the time limit, and resumes with the next
+sample.
 """
 
 from __future__ import annotations
@@ -18,12 +19,11 @@ from torch import nn
 from hpctrain import torch_compat
 from hpctrain.custom_loop.dist_info import ddp_command
 from hpctrain.custom_loop.env_vars import TRAINS_ALONE
-from hpctrain.custom_loop.handle import Door, finish_joined, ranks_for, script_on
-from hpctrain.custom_loop.multi_optimizer import each, together
+from hpctrain.custom_loop.handle import Door, finish_joined, ranks_for, script_on, warn_about_cores
+from hpctrain.custom_loop.multi_optimizer import each, optimizer_params, together
 from hpctrain.custom_loop.tracked_model import Model, ddp_of, unwrapped
-from hpctrain.errors import UsageError, say
+from hpctrain.errors import UsageError
 from hpctrain.models.dtensor import reshard
-from hpctrain.trainer.cpu_affinity import find_cores
 from hpctrain.transport.communicator import Communicator
 
 
@@ -40,50 +40,58 @@ def track(
     comm: Communicator | None = None,
     **objects: Any,
 ) -> Door:
-    """Collective. From now on the script saves, stops in time, and goes on where it was.
+    """Add periodic checkpoints, a clean stop before the time limit, and resume to a loop.
 
-    The loop runs over its own `loader` as before, and is continued with the next sample. Worker
-    processes are seeded for each batch, so that random transforms draw other numbers than without
-    `track`; see `given_loader`.
+    Collective.
+
+    If the run folder has a checkpoint, the call restores it. The loop iterates over its `loader` as
+    before, and a resumed run continues with the next sample. Worker processes are seeded for each
+    batch, so random transforms draw other numbers than without `track`; see `ResumableLoader`.
 
     Args:
-        model: As the script trains it, in DistributedDataParallel or `fully_shard` or not. One that
-            is attached or reconciled already keeps its door.
-        optimizer: Of its parameters, or a list of several.
-        out: The run folder, where `hpctrain run` or `submit` names none; default: the newest
-            unfinished runs/SCRIPT-NNN, or a new one. What it holds is continued. A relative path
-            starts at the directory in which the script was started.
-        every: Time between two saves, such as 600 or "10m".
-        keep: How many checkpoints stay.
-        walltime: Save and stop before so much time has passed since the start, as "4h". SLURM's own
-            limit is known without it.
-        abort_s: End the attempt with exit code 71 after so long without a step, such as "30m". By
-            default a live rank may be late for any time, unless the script has given its process
-            group a timeout.
-        ignore_warnings: Categories of warnings about a resume to switch off, such as
-            ["scheduler"] where the script restores its scheduler itself; True for all of them.
-        **objects: By any name: the loader, schedulers, a GradScaler, further modules and
-            optimizers, a DDP hook's state, random generators, dictionaries, dataclasses, and
-            anything with `state_dict()` and `load_state_dict()`.
-        comm: The ranks; default: all that the launcher started.
+        model: The model as the script trains it: plain, in DistributedDataParallel, or sharded by
+            `fully_shard`. A model that was passed to `attach` or `reconcile` keeps its handle.
+        optimizer: The optimizer of its parameters, or a list of optimizers.
+        out: The run folder, unless `hpctrain run` or `hpctrain submit` names one. Default: the
+            newest unfinished runs/SCRIPT-NNN, or a new one. A run in that folder is resumed. A
+            relative path starts at the directory in which the script was started.
+        every: Time between two checkpoints, such as 600 (seconds) or "10m".
+        keep: Number of checkpoints to keep.
+        walltime: Checkpoint and stop before this much time has passed since the process started,
+            such as "4h". SLURM's time limit is detected without it.
+        abort_s: Abort all ranks with exit code 71 after this long without a step, such as "30m". By
+            default there is no limit as long as a rank's process is alive, unless the script has
+            set a timeout for its process group.
+        ignore_warnings: Categories of resume warnings to suppress, such as ["scheduler"] if the
+            script restores its scheduler itself; True suppresses all.
+        comm: The communicator. Default: all ranks that the launcher started.
+        **objects: Further state to checkpoint, under any names: the loader, schedulers, a
+            GradScaler, other modules and optimizers, a DDP hook's state, random generators,
+            dictionaries, dataclasses, and anything with `state_dict()` and `load_state_dict()`.
+
+    Returns:
+        The handle for resumable loops (`epochs`, `steps`), metrics (`record`) and collectives.
 
     Raises:
-        UsageError: an object cannot be saved, another job has the folder, or the ranks do not train
-            together.
+        UsageError: An object cannot be saved, another job holds the run folder, or several ranks
+            were started without a process group.
     """
-    given = together(optimizer)
-    gathers = getattr(each(given)[0], "gradient_state", None)  # Accelerate's says if it accumulates
-    scaler = getattr(each(given)[0], "scaler", None) if gathers else None  # Accelerate's own
-    if scaler is not None and not any(one is scaler for one in objects.values()):
+    combined = together(optimizer)
+    # Accelerate's optimizer wrapper holds the gradient accumulation state and the loss scaler.
+    gradient_state = getattr(each(combined)[0], "gradient_state", None)
+    scaler = getattr(each(combined)[0], "scaler", None) if gradient_state else None
+    if scaler is not None and not any(value is scaler for value in objects.values()):
         objects["accelerate.scaler"] = scaler
-    for index, member in enumerate(each(given)):
-        *wrappers, inner = (one for one in _layers(member) if not _is_accelerates(one))
+    for index, member in enumerate(each(combined)):
+        *wrappers, inner = (layer for layer in _layers(member) if not _is_accelerates(layer))
         if wrappers and hasattr(wrappers[0], "load_state_dict"):
             from hpctrain.custom_loop.resume.optimizer_state import OptimizerWrapper
 
             objects[f"optimizer.wrapper.{index}"] = OptimizerWrapper(wrappers[0], inner)
-    door = tracked(model, given, comm, lambda: not getattr(gathers, "sync_gradients", True))
-    door.track(
+    handle = tracked(
+        model, combined, comm, lambda: not getattr(gradient_state, "sync_gradients", True)
+    )
+    handle.track(
         out=out,
         every=every,
         keep=keep,
@@ -92,64 +100,60 @@ def track(
         ignore_warnings=ignore_warnings,
         **objects,
     )
-    return door
+    return handle
 
 
 def tracked(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
     comm: Communicator | None,
-    is_open: Callable[[], bool],
+    is_accumulating: Callable[[], bool],
 ) -> Door:
-    """Collective. The door of a model whose gradients are the script's own affair.
+    """Return the model's handle, creating one that leaves gradients to the script. Collective.
 
-    It takes what `track` does; `is_open` says whether an update is under way, which must end before
-    anything is saved.
+    Args:
+        model: The model, possibly wrapped by DDP or `torch.compile`.
+        optimizer: Its optimizer, possibly wrapped.
+        comm: The communicator, or None for all launched ranks.
+        is_accumulating: Returns True while a step is in progress, which delays checkpoints.
 
     Raises:
-        UsageError: the ranks do not train together, or the optimizer is of another model.
+        UsageError: The ranks have no process group, or the optimizer belongs to another model.
     """
     ranks = ranks_for(comm)
     finish_joined(ranks)
     inner = unwrapped(model)
     reshard(inner)
-    doors = script_on(ranks).doors
-    known = next((door for door in doors if unwrapped(door.model.given) is inner), None)
-    if known is not None:
-        return known
+    handles = script_on(ranks).doors
+    existing = next((handle for handle in handles if unwrapped(handle.model.given) is inner), None)
+    if existing is not None:
+        return existing
     if comm is None:
         _require_together(ranks)
-    plain = together([*map(_plain, each(optimizer))])
+    plain = together([_layers(member)[-1] for member in each(optimizer)])
     _require_trained(inner, plain)
-    door = Door(ranks, Model(inner, plain, is_open, ddp_of(model)))
-    if (remark := find_cores(ranks).remark) and ranks.rank == 0:
-        say(remark)
+    handle = Door(ranks, Model(inner, plain, is_accumulating, ddp_of(model)))
+    warn_about_cores(ranks)
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
-        door.watchdog.expect_ddp()
-    return door
+        handle.watchdog.expect_ddp()
+    return handle
 
 
 def _is_accelerates(optimizer: Any) -> bool:
-    """Accelerate's wrapper has no state of its own but the loss scaler."""
+    """Return True for Accelerate's optimizer wrapper, whose only state is the loss scaler."""
     return type(optimizer).__module__.startswith("accelerate.")
 
 
-def _plain(optimizer: Any) -> torch.optim.Optimizer:
-    """Return the optimizer inside wrappers that take no hooks, such as Accelerate's. Local."""
-    found: torch.optim.Optimizer = _layers(optimizer)[-1]
-    return found
-
-
 def _layers(optimizer: Any) -> list[Any]:
-    """Return an optimizer and those inside it, outermost first. Local.
+    """Return an optimizer's wrappers, outermost first, and then the torch optimizer inside. Local.
 
     Raises:
-        UsageError: It is no optimizer of torch, and wraps none.
+        UsageError: The object is not a torch optimizer and does not wrap one.
     """
     if torch_compat.has_step_hooks(optimizer):
         return [optimizer]
     members = [getattr(optimizer, "optimizer", None), *getattr(optimizer, "__dict__", {}).values()]
-    inner = next((one for one in members if hasattr(one, "param_groups")), None)
+    inner = next((member for member in members if hasattr(member, "param_groups")), None)
     if inner is None:
         raise UsageError(
             f"the optimizer is a {type(optimizer).__name__}. Give track a torch.optim.Optimizer, "
@@ -159,10 +163,10 @@ def _layers(optimizer: Any) -> list[Any]:
 
 
 def _require_together(comm: Communicator) -> None:
-    """Refuse ranks of which each would train alone. Local.
+    """Check that torch.distributed or Horovod connects all launched ranks. Local.
 
     Raises:
-        UsageError: says how such a script is started.
+        UsageError: Each rank would train alone. The message gives the right launch command.
     """
     ranks = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
     if comm.size not in (1, ranks) and "horovod.torch" not in sys.modules:
@@ -175,16 +179,16 @@ def _require_together(comm: Communicator) -> None:
 
 
 def _require_trained(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Refuse an optimizer whose steps leave the model as it is. Local.
+    """Check that the optimizer holds at least one of the model's parameters. Local.
 
     Raises:
-        UsageError: says how a script comes there.
+        UsageError: It holds none, usually because the parameters were replaced after it was made.
     """
-    held = {id(p) for group in optimizer.param_groups for p in group["params"]}
-    if held and held.isdisjoint(map(id, model.parameters())):
+    param_ids = set(map(id, optimizer_params(optimizer)))
+    if param_ids and param_ids.isdisjoint(map(id, model.parameters())):
         raise UsageError(
             "the optimizer holds none of the model's parameters, so its steps would change nothing."
-            " Make it from model.parameters() behind whatever replaces these, such as "
-            "load_state_dict(..., assign=True) of a script that loads its own checkpoint: that is "
-            "not needed with hpctrain.track"
+            " Create the optimizer after any call that replaces the parameters, such as "
+            "load_state_dict(..., assign=True). hpctrain.track restores checkpoints itself, so you "
+            "can remove your own loading code"
         )

@@ -1,6 +1,6 @@
-"""A model of the script with its optimizer, as checkpoints see it.
+"""A script's model and optimizer as the checkpointing code sees them.
 
-Finds gradients that wait for an update, which a checkpoint would lose.
+Also detects gradients that no optimizer step has applied yet, which a checkpoint would lose.
 """
 
 from __future__ import annotations
@@ -13,37 +13,40 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.multi_optimizer import each
+from hpctrain.custom_loop.multi_optimizer import each, optimizer_params
 from hpctrain.models.dtensor import local_part
 from hpctrain.state import State
 
+if TYPE_CHECKING:
+    from hpctrain.sync.replicas import Replicas
+
 _SAMPLE = 16
-"""How many parameters are looked at; a backward pass reaches most of them."""
+"""Approximate number of parameters to inspect; a backward pass reaches most parameters."""
 
 
 class UnusedGradients:
-    """Notices gradients that came after the last `optimizer.step()`. Every method is local.
+    """Detects gradients accumulated since the last `optimizer.step()`. All methods are local.
 
     Args:
-        optimizer: The optimizer that uses them; other parameters' gradients do not count.
+        optimizer: The optimizer that applies them; gradients of other parameters are ignored.
         module: The model. FSDP2 accumulates outside `.grad`, so its forward passes are watched.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, module: nn.Module | None = None) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, module: nn.Module) -> None:
         self._optimizer = optimizer
         self._some = sample_of(optimizer)
         self._has_passed = self._has_stepped = False
         self._seen: Tensor | None = None
-        """A parameter whose unused gradient the last look has marked."""
+        """The parameter whose pending gradient was marked by the last read of `exist`."""
         self._are_discarded = False
-        """Whether the loop clears such gradients unused, as a GAN does the discriminator's."""
+        """True if the loop clears pending gradients unused, as a GAN does the discriminator's."""
         self._hooks = [optimizer.register_step_post_hook(self._after_step)]
-        for root in _fsdp2_roots(module) if module is not None else ():
+        for root in _fsdp2_roots(module):
             self._hooks.append(root.register_forward_pre_hook(self._before_forward))
 
     @property
     def exist(self) -> bool:
-        """Whether there are any. On a GPU this may wait for it."""
+        """True if a gradient is waiting for an optimizer step. May synchronize with the GPU."""
         has_stepped, self._has_stepped = self._has_stepped, False
         self._note_discarded()
         if has_stepped and self._are_discarded:
@@ -52,11 +55,11 @@ class UnusedGradients:
             self._some = sample_of(self._optimizer)
         self._seen = next((p for p in self._some if p.grad is not None and _is_new(p.grad)), None)
         if self._seen is not None:
-            self._seen.grad._hpctrain_seen = True  # type: ignore[union-attr] # a mark of ours
+            self._seen.grad._hpctrain_seen = True  # type: ignore[union-attr] # our own marker
         return self._seen is not None or self._has_passed
 
     def close(self) -> None:
-        """Remove the hooks."""
+        """Remove the optimizer and forward hooks."""
         for hook in self._hooks:
             hook.remove()
 
@@ -75,19 +78,23 @@ class UnusedGradients:
                 gradient._hpctrain_used = torch_compat.tensor_version(gradient)  # type: ignore[attr-defined] # ours
 
     def _note_discarded(self) -> None:
+        """Notice if the loop has dropped the marked gradient without an optimizer step."""
         if self._seen is not None and not hasattr(self._seen.grad, "_hpctrain_seen"):
             self._are_discarded = True
 
 
 def sample_of(optimizer: torch.optim.Optimizer) -> list[Tensor]:
-    """Return some of an optimizer's parameters, preferably those with a gradient. Local."""
-    held = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
-    held = [p for p in held if p.grad is not None] or held
-    return held[:: max(1, len(held) // _SAMPLE)]
+    """Return an evenly spaced subset of an optimizer's trainable parameters. Local.
+
+    Parameters that have a gradient are preferred.
+    """
+    params = [p for p in optimizer_params(optimizer) if p.requires_grad]
+    params = [p for p in params if p.grad is not None] or params
+    return params[:: max(1, len(params) // _SAMPLE)]
 
 
 def _is_new(gradient: Tensor) -> bool:
-    """Whether it was written to since it was used, and not to clear it."""
+    """Return True if the gradient is nonzero and was modified since the last optimizer step."""
     if getattr(gradient, "_hpctrain_used", None) == torch_compat.tensor_version(gradient):
         return False
     local = local_part(gradient)
@@ -102,84 +109,85 @@ def _fsdp2_roots(module: nn.Module) -> list[nn.Module]:
     return [root for child in module.children() for root in _fsdp2_roots(child)] if fsdp else []
 
 
-if TYPE_CHECKING:
-    from hpctrain.sync.replicas import Replicas
-
-
 class Model:
-    """By itself one whose gradients are the script's own affair; an `AttachedModel` answers alike.
+    """A model and its optimizer for checkpointing, where the script synchronizes the gradients.
+
+    `GradientReducer` offers the same interface for a model that was passed to `attach`.
 
     Args:
-        given: As the script has it.
-        optimizer: Of its parameters.
-        is_open: Says whether a step is under way that must end before anything can be saved.
-        ddp: The `DistributedDataParallel` around it, if there is one.
+        user_model: The script's model, without DDP and `torch.compile` wrappers.
+        optimizer: The optimizer of its parameters.
+        is_accumulating: Returns True while a step is in progress, which delays checkpoints.
+        ddp: The `DistributedDataParallel` around the model, if there is one.
     """
 
     algorithm = "the script's own"
-    """What brings the ranks' gradients or parameters together, for env.json."""
+    """Description of how the ranks synchronize gradients or parameters, for env.json."""
     replicas: Replicas | None = None
-    """Which ranks hold equal parameters; None: all of them."""
+    """The groups of ranks that hold equal parameters; None if all ranks do."""
     may_recover = False
-    """Whether a leader restores this replica if it holds inf or NaN."""
+    """True if a leader restores this replica when it contains inf or NaN."""
 
     def __init__(
         self,
         given: nn.Module,
         optimizer: torch.optim.Optimizer,
-        is_open: Callable[[], bool] = lambda: False,
+        is_accumulating: Callable[[], bool] = lambda: False,
         ddp: nn.Module | None = None,
     ) -> None:
-        self.given, self.optimizer, self._is_open = given, optimizer, is_open
+        self.given, self.optimizer, self._is_open = given, optimizer, is_accumulating
         self.ddp = ddp
-        self._unused = [UnusedGradients(one, given) for one in each(optimizer)]
+        self._unused = [UnusedGradients(member, given) for member in each(optimizer)]
 
     def tally(self) -> dict[str, Any]:
-        """Local. Fields for a step's line of the record (`runs.metrics.FIELDS`)."""
+        """Return this model's fields of the step's row in metrics.jsonl. Local.
+
+        The script does its own communication, so the byte counts are unknown.
+        """
         return {"bytes_sent_intra": None, "bytes_sent_inter": None, "bytes_source": None}
 
     @property
     def open(self) -> bool:
-        """Local. As `is_open` says."""
+        """True while gradients are being accumulated, so that no checkpoint may be taken. Local."""
         return self._is_open()
 
     @property
     def fresh(self) -> bool:
-        """Local. Whether there are gradients that no update has used."""
-        return any([unused.exist for unused in self._unused])  # each remembers its last look
+        """True if there are gradients that no optimizer step has applied yet. Local."""
+        return any(
+            [pending.exist for pending in self._unused]
+        )  # a list, as each read has side effects
 
     def states(self, name: str) -> dict[str, State]:
-        """Collective. What a checkpoint holds of it beside the optimizer."""
+        """Return the model's checkpoint components, without the optimizer state. Collective."""
         from hpctrain.models.module_state import module_state  # `attach` alone does not need it
 
         return {f"model.{name}": module_state(self.given)}
 
     def load_states(self, name: str, parts: dict[str, State]) -> None:
-        """Collective. Take that back.
+        """Restore the model from the components that `checkpoint_states` returned. Collective.
 
         Raises:
-            ConfigError: it is of another model.
+            ConfigError: The checkpoint belongs to another model.
         """
         from hpctrain.models.module_state import load_module_state
 
         load_module_state(self.given, parts[f"model.{name}"])
 
     def close(self, *, together: bool) -> None:
-        """Remove the hooks; collective with `together`."""
-        for unused in self._unused:
-            unused.close()
+        """Remove the hooks from the model and the optimizer; `collective` is ignored here."""
+        for pending in self._unused:
+            pending.close()
 
 
 def _layers(model: Any) -> list[Any]:
-    """Return the model and what is inside DDP and torch.compile, outermost first. Local."""
+    """Return a model's DDP and `torch.compile` wrappers, outermost first, then the model. Local."""
     layers = [model]
     while isinstance(model, nn.Module):
-        is_parallel = isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel))
-        model = (
-            model.module
-            if is_parallel
-            else torch_compat.child_dict(model).get(torch_compat.COMPILE_WRAPPER_CHILD)
-        )
+        if isinstance(model, (nn.parallel.DistributedDataParallel, nn.DataParallel)):
+            model = model.module
+        else:
+            model = torch_compat.child_dict(model).get(torch_compat.COMPILE_WRAPPER_CHILD)
         layers += [model] * (model is not None)
     return layers
 

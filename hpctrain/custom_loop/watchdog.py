@@ -1,9 +1,8 @@
-"""The watchdog of a script with its own training loop: one per process, for all its models.
+"""Hang detection for a custom training loop: one watchdog per process, for all its models.
 
-hpctrain does not know what a script does between two steps, and an evaluation on rank 0 may take
-hours. A late rank is therefore only named. The attempt ends if a rank's process stops answering, if
-a limit that the user has set is exceeded, or if replicas are certain to wait for each other
-forever.
+hpctrain does not know what a script does between two steps, and a validation on rank 0 may take
+hours. A late rank therefore only causes a warning. The job is aborted if a rank's process stops
+responding, if a timeout that the user has set expires, or if the replicas are certainly deadlocked.
 """
 
 from __future__ import annotations
@@ -25,20 +24,22 @@ ROUND = "a synchronization round in optimizer.step()"
 
 _WARN_S, _HEARTBEAT_S = 60.0, 2.5
 _UNEVEN_WARN_S, _UNEVEN_ABORT_S = 10.0, 30.0
-"""Seconds that all replicas have waited when uneven step counts are reported, and end the run."""
+"""Seconds that all replicas must have waited before unequal step counts warn, and abort."""
 
 
 class ScriptWatchdog(Watchdog):
-    """Watches the ranks of a script. Collective to create and to close.
+    """Background watchdog that reports late ranks of a custom training loop and aborts hangs.
+
+    Creating and closing it are collective.
 
     Args:
-        comm: The ranks.
-        abort: Ends all ranks with an exit code.
+        comm: The communicator.
+        abort: Aborts all ranks with an exit code.
     """
 
     def __init__(self, comm: Communicator, abort: Callable[[int], object]) -> None:
         self.has_replicas = False
-        """Whether ranks train on their own between synchronization rounds."""
+        """True if ranks train independently between synchronization rounds."""
         self._group_timeout_s: float | None = None
         self._report_from_s = _WARN_S
         self._reported_s = 0.0
@@ -46,11 +47,13 @@ class ScriptWatchdog(Watchdog):
         super().__init__(comm, (), _WARN_S, None, say, abort, heartbeat_s=_HEARTBEAT_S)
 
     def set_limits(self, warn_s: float | None = None, abort_s: float | None = None) -> None:
-        """Change the limits that are given. Local; all ranks give the same.
+        """Set the warning and abort timeouts; None keeps the current value. Local.
+
+        All ranks must pass the same values.
 
         Args:
-            warn_s: Name the late ranks after so many seconds without progress.
-            abort_s: End the attempt after so many seconds without progress.
+            warn_s: Seconds without progress after which a warning names the late ranks.
+            abort_s: Seconds without progress after which all ranks are aborted.
         """
         self._report_from_s = warn_s or self._report_from_s
         self._abort_s = abort_s or self._abort_s
@@ -61,19 +64,20 @@ class ScriptWatchdog(Watchdog):
             self._start_thread()
 
     def expect_ddp(self) -> None:
-        """Note that torch.distributed reduces the gradients. Local.
+        """Record that torch.distributed reduces the gradients, and enforce its timeout. Local.
 
         With hpctrain, ranks wait for a late one in MPI, where the timeout of the script's process
-        group does not apply. So the watchdog applies it, if the script has chosen one.
+        group does not apply. So the watchdog applies it, if the script has set one.
         """
         self._uses_ddp = True
         self._group_timeout_s = _chosen_group_timeout_s()
         self.set_limits()
 
     def _judge(self, stall: Stall | None) -> None:
-        places = [place for place, _ in self._places if place is not None]
-        if self.has_replicas and len(places) == self._comm.size:  # on rank 0 only
-            self.check_step_counts(places)
+        """Warn about a stall, or abort all ranks if it exceeds a timeout."""
+        positions = [position for position, _ in self._places if position is not None]
+        if self.has_replicas and len(positions) == self._comm.size:  # on rank 0 only
+            self.check_step_counts(positions)
         if stall is None:
             # An evaluation that recurs in every epoch is reported once, and a real hang later.
             self._report_from_s = max(self._report_from_s, 2 * self._reported_s)
@@ -85,30 +89,31 @@ class ScriptWatchdog(Watchdog):
             self._report_once(stall)
 
     def _exceeded_limit(self, stall: Stall) -> str | None:
+        """Describe the timeout that the stall has exceeded, or return None if there is none."""
         if self._abort_s and stall.longest_s >= self._abort_s:
             return f"{self._abort_s:g} s (abort_s)"
         timeout_s = self._group_timeout_s
         waiting = [p for p, _ in self._places if p and p.waits and p.phase == NEXT_BATCH]
-        if timeout_s and any(place.idle_s >= timeout_s for place in waiting):
+        if timeout_s and any(position.idle_s >= timeout_s for position in waiting):
             return f"{timeout_s:g} s (the timeout of the script's process group)"
         return None
 
-    def check_step_counts(self, places: list[RankPosition]) -> None:
-        """Report and end replicas that wait for each other after unequal numbers of steps. Local.
+    def check_step_counts(self, ranks: list[RankPosition]) -> None:
+        """Warn, and later abort, if replicas deadlock after unequal numbers of steps. Local.
 
         Replicas do not communicate between two rounds, so a replica that has finished too early is
         only noticed when all of them wait.
         """
-        waited_s = min(place.idle_s for place in places)
-        most = max(place.step for place in places)
-        behind = [rank for rank, p in enumerate(places) if p.step < most and p.phase != ROUND]
-        if not behind or waited_s < _UNEVEN_WARN_S or not all(place.waits for place in places):
+        waited_s = min(position.idle_s for position in ranks)
+        max_step = max(position.step for position in ranks)
+        behind = [rank for rank, p in enumerate(ranks) if p.step < max_step and p.phase != ROUND]
+        if not behind or waited_s < _UNEVEN_WARN_S or not all(position.waits for position in ranks):
             self._uneven_reported = False
             return
-        steps = ", ".join(f"rank {rank} {place.step}" for rank, place in enumerate(places))
+        steps = ", ".join(f"rank {rank} {position.step}" for rank, position in enumerate(ranks))
         text = (
             "the replicas wait for each other: they have made different numbers of steps "
-            f"({steps}), and rank {behind[0]} is in {places[behind[0]].phase}. All ranks need the "
+            f"({steps}), and rank {behind[0]} is in {ranks[behind[0]].phase}. All ranks need the "
             "same number of batches, which hpctrain.share(loader) gives them, and none may skip a "
             "step"
         )
@@ -120,7 +125,7 @@ class ScriptWatchdog(Watchdog):
 
 
 def _chosen_group_timeout_s() -> float | None:
-    """Return the timeout of the default process group, or None if it is a default. Local."""
+    """Return the process group's timeout in seconds if the script has set one, else None. Local."""
     from torch.distributed import constants
 
     timeouts = torch_compat.process_group_timeouts(dist.group.WORLD)

@@ -1,8 +1,12 @@
-"""Models by name: one file per `kind`, each a config table whose `build(spec)` gives a module.
+"""Built-in models, and utilities for parameters, losses and model state.
 
-A model is built for the data it will see (`Spec`), and refuses data it does not fit. Its initial
-values depend on torch's global seed only: the caller seeds torch, then calls `build`. They are
-drawn in float32; a float64 run converts them afterwards, so both start from the same point.
+`config.py` has one configuration class per `model.kind`, whose `build(spec)` returns the module. A
+model is built for the data that it will see (`Spec`) and rejects data that it does not fit. Its
+initial values depend only on torch's global seed: the caller seeds torch, then calls `build`. They
+are drawn in float32 and converted afterwards in a float64 run, so both start from the same point.
+
+`flat.py` keeps the parameters in one flat vector, `loss.py` computes per-sample losses, and
+`module_state.py` saves and restores a module.
 """
 
 from __future__ import annotations

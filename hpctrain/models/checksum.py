@@ -1,4 +1,4 @@
-"""Checksums of tensors, by which ranks find out whether they hold the same values."""
+"""Fast tensor checksums, with which ranks check that they hold the same values."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ def checksums(tensors: Iterable[Tensor]) -> list[str]:
     It depends on the position of each entry, and not on the strides. A tensor on a GPU stays there,
     and the host waits once per device. Only checksums from the same kind of device are comparable.
     """
-    found: list[str] = []
+    digests: list[str] = []
     on_devices: dict[torch.device, dict[int, Tensor]] = {}
     for index, tensor in enumerate(tensors):
         flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
         # An empty tensor, or one of a single entry, may keep a stride that `view` refuses.
         raw = flat.as_strided((len(flat),), (1,)).view(torch.uint8)
-        found.append(f"{tensor.dtype}{tuple(tensor.shape)}")
+        digests.append(f"{tensor.dtype}{tuple(tensor.shape)}")
         if raw.is_cpu:
-            found[index] += xxh3_64_hexdigest(raw.numpy().data)
+            digests[index] += xxh3_64_hexdigest(raw.numpy().data)
         elif not raw.is_meta:
             on_devices.setdefault(raw.device, {})[index] = _weighted_sums(raw)
     for sums in on_devices.values():
         for index, values in zip(sums, torch.stack([*sums.values()]).tolist(), strict=True):
-            found[index] += str(values)
-    return found
+            digests[index] += str(values)
+    return digests
 
 
 def checksum(tensors: Iterable[Tensor]) -> bytes:
-    """Return one checksum of all the tensors; see `checksums`. Local."""
+    """Return one checksum over the dtypes, shapes and bits of all the tensors. Local."""
     return xxh3_64_hexdigest(" ".join(checksums(tensors)).encode()).encode()
 
 
@@ -46,8 +46,8 @@ def _weighted_sums(raw_N: Tensor) -> Tensor:
     The large sums wrap around in the words' own type, because a wider one would copy the tensor.
     """
     raw_N = raw_N.clone() if raw_N.storage_offset() % 4 else raw_N
-    whole = len(raw_N) // (4 * _ROW) * 4 * _ROW
-    matrix = raw_N[:whole].view(torch.int32).view(-1, _ROW)
-    parts = (matrix.sum(0, dtype=torch.int32), matrix.sum(1, dtype=torch.int32), raw_N[whole:])
+    n_aligned = len(raw_N) // (4 * _ROW) * 4 * _ROW
+    matrix = raw_N[:n_aligned].view(torch.int32).view(-1, _ROW)
+    parts = (matrix.sum(0, dtype=torch.int32), matrix.sum(1, dtype=torch.int32), raw_N[n_aligned:])
     weights = [torch.arange(len(part), device=part.device) * 2 + 1 for part in parts]
     return torch.stack([(p.long() * w * w * w).sum() for p, w in zip(parts, weights, strict=True)])

@@ -19,28 +19,28 @@ if TYPE_CHECKING:
     from hpctrain.models.config import Cnn
 
 
-def make_cnn(table: Cnn, spec: Spec) -> nn.Module:
-    """The module for `spec`: (B, channels, height, width) -> (B, n_outputs). Local.
+def make_cnn(config: Cnn, spec: Spec) -> nn.Module:
+    """Build the small CNN, which maps (B, channels, height, width) to (B, n_outputs). Local.
 
     Raises:
-        ConfigError: the images are too small.
+        ConfigError: The images are too small for the number of pooling layers.
     """
     channels_in, height, width = spec.input_shape
-    if min(height, width) < 2 ** len(table.channels):
+    if min(height, width) < 2 ** len(config.channels):
         raise ConfigError(
-            f"model.channels has {len(table.channels)} entries, each halves the image, but the "
+            f"model.channels has {len(config.channels)} entries, each halves the image, but the "
             f"images have {height}x{width} pixels. Give fewer channels."
         )
     layers: OrderedDict[str, nn.Module] = OrderedDict(layout=ChannelsLast())
-    for block, channels_out in enumerate(table.channels, start=1):
+    for block, channels_out in enumerate(config.channels, start=1):
         layers[f"conv{block}"] = nn.Conv2d(channels_in, channels_out, 3, padding=1)
         layers[f"relu{block}"] = nn.ReLU(inplace=True)
         layers[f"pool{block}"] = nn.MaxPool2d(2)
         channels_in, height, width = channels_out, height // 2, width // 2
     layers["flatten"] = nn.Flatten()
-    layers["dense"] = nn.Linear(channels_in * height * width, table.hidden)
+    layers["dense"] = nn.Linear(channels_in * height * width, config.hidden)
     layers["relu"] = nn.ReLU(inplace=True)
-    if table.dropout > 0.0:
-        layers["dropout"] = nn.Dropout(table.dropout)
-    layers["head"] = nn.Linear(table.hidden, spec.n_outputs)
+    if config.dropout > 0.0:
+        layers["dropout"] = nn.Dropout(config.dropout)
+    layers["head"] = nn.Linear(config.hidden, spec.n_outputs)
     return nn.Sequential(layers)

@@ -1,9 +1,10 @@
-"""What is done to each layer of a model by itself: torch.compile, and computing it twice.
+"""Applies `torch.compile` and activation checkpointing to each layer of a model separately.
 
-A model that is compiled as a whole hands out all gradients when its backward pass ends, and nothing
-is left for them to travel behind. Compiled by itself, each layer hands out its own as it is done.
+A model that is compiled as a whole produces all gradients at the end of its backward pass, so their
+all-reduce cannot overlap with computation. Layers that are compiled separately produce their
+gradients one after the other.
 
-Source of the second: Chen et al. 2016, arXiv 1604.06174, with one segment a layer.
+Source for activation checkpointing: Chen et al. 2016, arXiv 1604.06174, with one segment per layer.
 """
 
 from __future__ import annotations
@@ -20,145 +21,154 @@ from torch.utils.checkpoint import checkpoint
 from hpctrain import torch_compat
 
 _SHAPES = 64
-"""Most shapes for which a layer's code is compiled."""
+"""Maximum number of input shapes for which a layer's code is compiled."""
 _CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
 
 def compile_layers(module: nn.Module, *, fixed_shapes: bool = False) -> None:
-    """Compile in place, names unchanged. Local.
+    """Apply `torch.compile` to each layer in place, keeping the parameter names. Local.
 
     Args:
         module: The model.
-        fixed_shapes: Make code for each shape that comes, and none for variable ones. Blocks of
-            several widths share their code, which torch would take for variable shapes; on a GPU
+        fixed_shapes: Compile for each input shape separately, never for dynamic shapes. Blocks of
+            different widths share their code, which torch would treat as dynamic shapes; on a GPU
             that makes convolutions slow.
     """
     if fixed_shapes:
-        # Of one function; ResNet-50 needs more than the usual 8.
+        # The limit is per function, and ResNet-50 needs more than the default of 8.
         torch_compat.raise_recompile_limit(_SHAPES)
     dynamic = False if fixed_shapes else None
     for layer in layers(module):
         if type(layer).forward.__module__.startswith("torch."):
-            # A frame of torch's own modules, nn.Sequential's for one, is passed over in silence.
+            # Dynamo silently skips frames of torch's own modules, such as nn.Sequential's.
             layer.forward = torch.compile(_called(layer.forward), dynamic=dynamic)
         else:
             layer.compile(dynamic=dynamic)
 
 
 def _called(forward: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a torch module's `forward` in a plain function, which `torch.compile` does trace."""
+
     def call(*args: Any, **kwargs: Any) -> Any:
         return forward(*args, **kwargs)
 
     return call
 
 
-def uncompiled(wanted: bool = True) -> AbstractContextManager[None]:
-    """Inside, what is compiled computes as it is written, if that is `wanted`. Local."""
+def uncompiled(enabled: bool = True) -> AbstractContextManager[None]:
+    """Return a context in which compiled code runs eagerly, if `enabled`. Local."""
     stance = getattr(torch.compiler, "set_stance", None)  # since torch 2.6
-    if not wanted or stance is None or not torch_compat.compiler_is_loaded():
+    if not enabled or stance is None or not torch_compat.compiler_is_loaded():
         return nullcontext()
     eager: AbstractContextManager[None] = stance("force_eager")
     return eager
 
 
 def recompute_layers(module: nn.Module) -> None:
-    """Keep of each layer what goes in, and compute it again in the backward pass. Local, in place.
+    """Apply activation checkpointing to each layer of the model, in place. Local.
 
-    Results are the same to the last bit, dropout and running statistics included.
+    A layer keeps only its inputs and is recomputed in the backward pass. Results are bitwise
+    identical, including dropout and running statistics.
     """
     for layer in layers(module):
         layer.forward = _recomputed(layer)
 
 
 def _recomputed(layer: nn.Module) -> Callable[..., Any]:
+    """Return the layer's `forward` wrapped in non-reentrant activation checkpointing."""
     forward = layer.forward
-    moving: set[str] | None = None
+    mutable: set[str] | None = None
 
     @wraps(forward)
     def run(*args: Any, **kwargs: Any) -> Any:
-        nonlocal moving
+        nonlocal mutable
         if not torch.is_grad_enabled() or torch_compat.inside_func_transform():
-            return forward(*args, **kwargs)  # nothing is kept, or torch.func differentiates
-        if torch.compiler.is_compiling():  # which writes a buffer once by itself
+            return forward(*args, **kwargs)  # no activations are saved, or torch.func is active
+        if torch.compiler.is_compiling():  # compiled code updates buffers only once anyway
             return checkpoint(forward, *args, use_reentrant=False, **kwargs)
-        again = _Again(layer, moving)
+        replay = _Again(layer, mutable)
         result = checkpoint(
-            forward, *args, use_reentrant=False, context_fn=lambda: (nullcontext(), again), **kwargs
+            forward,
+            *args,
+            use_reentrant=False,
+            context_fn=lambda: (nullcontext(), replay),
+            **kwargs,
         )
-        if moving is None and layer.training:
-            moving = again.moved()
+        if mutable is None and layer.training:
+            mutable = replay.moved()
         return result
 
     return run
 
 
 class _Again:
-    """The second pass through a layer: begins with the buffers of the first, and leaves no trace.
+    """Context that recomputes a layer with its original buffers, then restores the updated ones.
 
-    Running statistics are such buffers, and the vectors of spectral normalisation.
+    Such buffers are running statistics and the vectors of spectral normalization.
 
     Args:
-        layer: Before its first pass.
-        moving: Names of the buffers that a pass changes; None: not known yet.
+        layer: The layer, before its first forward pass.
+        mutable: Names of the buffers that a forward pass changes; None if not known yet.
     """
 
-    def __init__(self, layer: nn.Module, moving: set[str] | None) -> None:
+    def __init__(self, layer: nn.Module, mutable: set[str] | None) -> None:
         self._layer = layer
         self._before = {
             name: buffer.clone()
             for name, buffer in layer.named_buffers()
-            if moving is None or name in moving
+            if mutable is None or name in mutable
         }
         self._after: dict[str, Tensor] = {}
 
     def moved(self) -> set[str]:
-        """Which buffers have another value than before the first pass. Local."""
-        now = dict(self._layer.named_buffers())
-        return {name for name, old in self._before.items() if not torch.equal(old, now[name])}
+        """Return the names of the buffers that the first forward pass has changed. Local."""
+        buffers = dict(self._layer.named_buffers())
+        return {name for name, old in self._before.items() if not torch.equal(old, buffers[name])}
 
     def __enter__(self) -> None:
-        now = dict(self._layer.named_buffers())
-        self._after = {name: now[name].clone() for name in self._before}
+        buffers = dict(self._layer.named_buffers())
+        self._after = {name: buffers[name].clone() for name in self._before}
         self._set(self._before)
 
     def __exit__(self, *_: object) -> None:
         self._set(self._after)
 
     def _set(self, values: dict[str, Tensor]) -> None:
-        now = dict(self._layer.named_buffers())
+        buffers = dict(self._layer.named_buffers())
         for name, value in values.items():
-            now[name].copy_(value)
+            buffers[name].copy_(value)
 
 
 def layers(module: nn.Module) -> Iterator[nn.Module]:
-    """The parts that have parts of their own: a transformer's block, a residual block. Local.
+    """Yield a model's composite blocks, such as transformer or residual blocks. Local.
 
-    They are looked for at any depth, down to the first list of several. A model of single
-    operations only is one layer.
+    The search goes to any depth, down to the first container of several blocks. A model that
+    consists of single operations counts as one layer.
     """
-    found = list(_layers(module))
-    yield from found or [module]
+    yield from list(_layers(module)) or [module]
 
 
 def _layers(module: nn.Module) -> Iterator[nn.Module]:
-    listed = _lists_layers(module)
-    for part in _composite(module):
-        holds_lists = not listed and any(map(_lists_layers, part.modules()))
-        inner = list(_layers(part)) if holds_lists or isinstance(part, _CONTAINERS) else []
+    """Yield the composite blocks below a module, descending into containers of blocks."""
+    is_container = _lists_layers(module)
+    for child in _composite(module):
+        has_containers = not is_container and any(map(_lists_layers, child.modules()))
+        inner = list(_layers(child)) if has_containers or isinstance(child, _CONTAINERS) else []
         if inner:
             yield from inner
-        elif not isinstance(part, (nn.ModuleList, nn.ModuleDict)):  # nobody calls these
-            yield part
+        elif not isinstance(child, (nn.ModuleList, nn.ModuleDict)):  # these have no forward
+            yield child
 
 
 def _lists_layers(module: nn.Module) -> bool:
+    """Return True for a `Sequential`, `ModuleList` or `ModuleDict` of several composite blocks."""
     return isinstance(module, _CONTAINERS) and len(_composite(module)) > 1
 
 
 def _composite(module: nn.Module) -> list[nn.Module]:
-    """Its parts that have parts, which a parametrisation, such as spectral_norm's, is not."""
+    """Return the children that have submodules, not counting parametrizations."""
     return [
-        part
-        for part in module.children()
-        if any(name != "parametrizations" for name, _ in part.named_children())
+        child
+        for child in module.children()
+        if any(name != "parametrizations" for name, _ in child.named_children())
     ]

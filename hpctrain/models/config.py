@@ -1,6 +1,7 @@
-"""What a table [model] may say: a class per `kind`, whose fields are its keys.
+"""Configuration classes of the [model] section: one class per `kind`, whose fields are its keys.
 
-A table loads no torch. It imports what it builds when it builds it; what that is is told there.
+Importing this module does not load torch. Each `build` imports the module that implements and
+documents its model.
 """
 
 from __future__ import annotations
@@ -21,53 +22,54 @@ if TYPE_CHECKING:
 
 
 class ModelKeys(Table):
-    """Keys of every [model] table."""
+    """Base class with the keys that every [model] section has."""
 
     start: str = ""
-    """Weights to start from: a safetensors file, such as the model.safetensors of a complete run,
-    or what torch.save(model.state_dict(), FILE) wrote."""
+    """Initial weights (warm start): a safetensors file, such as the model.safetensors of a
+    finished run, or a file written by torch.save(model.state_dict(), FILE).
+    """
 
     def require_fit_to(self, data: Source) -> None:
-        """Check what the [data] table alone shows about whether the data fit. Local.
+        """Check that the [data] section suits this model, before any data are loaded. Local.
 
         Raises:
-            ValueError: they do not.
+            ValueError: It does not.
         """
 
     @abstractmethod
     def build(self, spec: Spec) -> nn.Module:
-        """The module for `spec`, which maps a batch of inputs to outputs. Local.
+        """Build the module for the data that `spec` describes; it maps inputs to outputs. Local.
 
         Raises:
-            ConfigError: the data do not fit.
+            ConfigError: The model does not support the data.
         """
 
 
 class ModelTable(ModelKeys):
-    """A [model] table that knows which data its model is for."""
+    """Base class of the built-in models' configurations, which declare the data they support."""
 
     @classmethod
     def fits(cls, spec: Spec) -> bool:
-        """Whether the model can be built for such data: here, float vectors or images. Local."""
-        known = spec.task in ("classification", "regression") and not spec.many_labels
-        return known and spec.input_dtype == "float32"
+        """Return True if the model supports the data; by default float vectors or images. Local."""
+        supported = spec.task in ("classification", "regression") and not spec.many_labels
+        return supported and spec.input_dtype == "float32"
 
     def require_fit(self, spec: Spec) -> None:
-        """Check that this model can be built for `spec`. Local.
+        """Check that this model supports the data that `spec` describes. Local.
 
         Raises:
-            ConfigError: it cannot; the message says which built-in ones can.
+            ConfigError: It does not. The message lists the built-in models that do.
         """
         if self.fits(spec):
             return
         if spec.form:
             raise ConfigError(
                 f'model.kind = "{type(self).model_fields["kind"].default}" takes (input, target) '
-                f"pairs of tensors, and items are {spec.form}. A model of your own takes them as "
+                f"pairs of tensors, and items are {spec.form}. A custom model takes them as "
                 'they are: model.kind = "package.module:function"'
             )
         models = ModelTable.__subclasses__()
-        kinds = sorted(one.model_fields["kind"].default for one in models if one.fits(spec))
+        kinds = sorted(cls.model_fields["kind"].default for cls in models if cls.fits(spec))
         shape = "x".join(str(n) for n in spec.input_shape)
         tokens = spec.input_dtype == "int64" and spec.task != "language"
         hint = " Integers are taken for tokens: store pixels and measured values as float32."
@@ -83,12 +85,12 @@ class Logistic(ModelTable):
     """[model] kind = "logistic": one linear layer on the flattened inputs."""
 
     kind: Literal["logistic"] = "logistic"
-    """The model."""
+    """Selects logistic, softmax or linear regression."""
     bias: bool = True
-    """Whether there is a constant term."""
+    """Add a bias (intercept) term."""
 
     def build(self, spec: Spec) -> nn.Module:
-        """The module for `spec`. Local.
+        """Build the linear model for the data that `spec` describes. Local.
 
         Raises:
             ConfigError: the data are not float vectors or images.
@@ -103,16 +105,16 @@ class Mlp(ModelTable):
     """[model] kind = "mlp": linear layers with an activation between them."""
 
     kind: Literal["mlp"] = "mlp"
-    """The model."""
+    """Selects the multi-layer perceptron."""
     widths: list[Annotated[int, Field(ge=1)]] = Field(default=[128], min_length=1)
     """Width of each hidden layer, first to last."""
     activation: Literal["relu", "tanh", "gelu"] = "relu"
-    """What follows each hidden layer."""
+    """Activation function after each hidden layer."""
     dropout: float = Field(default=0.0, ge=0.0, lt=1.0)
-    """Probability with which a hidden value is zeroed in training."""
+    """Dropout probability after each hidden layer."""
 
     def build(self, spec: Spec) -> nn.Module:
-        """The module for `spec`: (B, *input_shape) -> (B, n_outputs). Local.
+        """Build the multi-layer perceptron: (B, *input_shape) -> (B, n_outputs). Local.
 
         Raises:
             ConfigError: the data are not float vectors or images.
@@ -127,21 +129,21 @@ class Cnn(ModelTable):
     """[model] kind = "cnn": convolution blocks and two dense layers."""
 
     kind: Literal["cnn"] = "cnn"
-    """The model."""
+    """Selects the small convolutional network."""
     channels: list[Annotated[int, Field(ge=1)]] = Field(default=[16, 32], min_length=1)
     """Channels of each block; each block halves height and width."""
     hidden: int = Field(default=64, ge=1)
     """Width of the dense layer."""
     dropout: float = Field(default=0.0, ge=0.0, lt=1.0)
-    """Probability with which a value of the dense layer is zeroed in training."""
+    """Dropout probability after the dense layer."""
 
     @classmethod
     def fits(cls, spec: Spec) -> bool:
-        """Images. Local."""
+        """Return True if the inputs are float images of shape (channels, height, width). Local."""
         return super().fits(spec) and len(spec.input_shape) == 3
 
     def build(self, spec: Spec) -> nn.Module:
-        """The module for `spec`: (B, channels, height, width) -> (B, n_outputs). Local.
+        """Build the CNN: (B, channels, height, width) -> (B, n_outputs). Local.
 
         Raises:
             ConfigError: the data are not images, or too small for so many blocks.
@@ -156,18 +158,19 @@ class Resnet20(ModelTable):
     """[model] kind = "resnet20": 20 layers, for images of about 32x32 pixels."""
 
     kind: Literal["resnet20"] = "resnet20"
-    """The model."""
+    """Selects ResNet-20."""
     norm: Literal["group", "batch"] = "group"
-    """Normalisation: "group" (results do not depend on the number of ranks) or "batch" (the
-    paper's; statistics are each rank's own)."""
+    """Normalization layer: "group" (results do not depend on the number of ranks) or "batch" (as
+    in the paper; statistics are computed per rank).
+    """
 
     @classmethod
     def fits(cls, spec: Spec) -> bool:
-        """Images. Local."""
+        """Return True if the inputs are float images of shape (channels, height, width). Local."""
         return super().fits(spec) and len(spec.input_shape) == 3
 
     def build(self, spec: Spec) -> nn.Module:
-        """The module for `spec`: (B, channels, height, width) -> (B, n_outputs). Local.
+        """Build ResNet-20: (B, channels, height, width) -> (B, n_outputs). Local.
 
         Raises:
             ConfigError: the data are not images of at least 8x8 pixels.
@@ -182,7 +185,7 @@ class Gpt(ModelTable):
     """[model] kind = "gpt": decoder-only transformer; the data give context and vocabulary."""
 
     kind: Literal["gpt"] = "gpt"
-    """The model."""
+    """Selects the GPT-style language model."""
     n_layer: int = Field(default=4, ge=1)
     """Number of layers."""
     n_head: int = Field(default=4, ge=1)
@@ -190,10 +193,11 @@ class Gpt(ModelTable):
     d_model: int = Field(default=128, ge=1)
     """Width of the residual stream."""
     dropout: float = Field(default=0.0, ge=0.0, lt=1.0)
-    """Probability with which a value of the embedding, or of what a branch adds, is zeroed."""
+    """Dropout probability on the embeddings and on the output of each residual branch."""
 
     @model_validator(mode="after")
     def _heads_divide(self) -> Gpt:
+        """Check that `d_model` is a multiple of `n_head`."""
         if self.d_model % self.n_head:
             raise ValueError(
                 f"d_model = {self.d_model} is not a multiple of n_head = {self.n_head}"
@@ -202,11 +206,11 @@ class Gpt(ModelTable):
 
     @classmethod
     def fits(cls, spec: Spec) -> bool:
-        """Tokens. Local."""
+        """Return True if the task is language modelling on token sequences. Local."""
         return spec.task == "language"
 
     def build(self, spec: Spec) -> nn.Module:
-        """The module for `spec`: int64 (B, T ≤ context) -> (B, T, n_outputs). Local.
+        """Build the transformer: int64 (B, T ≤ context) -> (B, T, n_outputs). Local.
 
         Raises:
             ConfigError: the data are not tokens.
@@ -218,7 +222,7 @@ class Gpt(ModelTable):
 
 
 class CustomModel(ModelKeys):
-    """[model] kind = "package.module:function": the function makes the module.
+    """[model] kind = "package.module:function": a user-defined function builds the model.
 
     It is called as `function(spec, **args)` and returns an `nn.Module` that maps a batch of inputs
     to outputs of shape (B, n_outputs), for language (B, context, n_outputs). A module with a
@@ -228,17 +232,17 @@ class CustomModel(ModelKeys):
     """
 
     kind: Annotated[str, Field(pattern=PATTERN)]
-    """Where the function is: a module that Python can import, a colon, the function's name."""
+    """Import path of the function: an importable module, a colon, and the function's name."""
     args: dict[str, Any] = {}
     """Keyword arguments for the function."""
 
     @property
     def pretrained(self) -> bool:
-        """Whether `kind` names a method `from_pretrained`, which takes no `spec`."""
+        """True if `kind` names a `from_pretrained` method, which is called without `spec`."""
         return self.kind.endswith(".from_pretrained")
 
     def require_fit_to(self, data: Source) -> None:
-        """Refuse to give a pretrained language model other tokens than its tokenizer's. Local."""
+        """Check that text for a pretrained model is tokenized by a named tokenizer. Local."""
         if self.pretrained and isinstance(data, Text) and not data.tokenizer:
             name = self.args.get("pretrained_model_name_or_path", "NAME")
             raise ValueError(
@@ -247,18 +251,15 @@ class CustomModel(ModelKeys):
             )
 
     def build(self, spec: Spec) -> nn.Module:
-        """What the user's function returns for `spec`. Local.
+        """Call the user's function with `spec` and return the module that it builds. Local.
 
         Raises:
-            ConfigError: as `make_model`.
+            ConfigError: The function is missing, rejects the arguments, or returns no module.
         """
         from hpctrain.models.custom_model import make_model
 
         return make_model(self, spec)
 
 
-ModelConfig = Annotated[
-    Logistic | Mlp | Cnn | Resnet20 | Gpt | CustomModel,
-    Kinds("model"),
-]
-"""The table [model]."""
+ModelConfig = Annotated[Logistic | Mlp | Cnn | Resnet20 | Gpt | CustomModel, Kinds("model")]
+"""The configuration of the [model] section: one of the classes above, selected by `kind`."""

@@ -1,4 +1,4 @@
-"""A user's own model: `kind = "package.module:function"`."""
+"""Builds a user-defined model from `kind = "package.module:function"`."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
 
 
-def make_model(table: CustomModel, spec: Spec) -> nn.Module:
-    """What the user's function returns for `spec`. Local.
+def make_model(config: CustomModel, spec: Spec) -> nn.Module:
+    """Call the user's model function with `spec`, and validate the module that it returns. Local.
 
     Raises:
-        ConfigError: the module or function is missing, the arguments do not fit, or what it
-            returned is not a module.
+        ConfigError: The function cannot be imported or rejects the arguments, or its result is not
+            a module or has uninitialized lazy layers.
     """
-    if table.pretrained:
-        module = load_pretrained(table)
+    if config.pretrained:
+        module = load_pretrained(config)
     else:
-        module = load_function("model", table.kind, spec, **table.args)(spec, **table.args)
+        module = load_function("model", config.kind, spec, **config.args)(spec, **config.args)
     if not isinstance(module, nn.Module):
         raise ConfigError(
-            f'model.kind = "{table.kind}" returned {type(module).__name__}; '
+            f'model.kind = "{config.kind}" returned {type(module).__name__}; '
             "it must return a torch.nn.Module."
         )
     if any(map(is_lazy, module.parameters())):
         raise ConfigError(
-            f'model.kind = "{table.kind}" returned a module with lazy layers, whose sizes are '
+            f'model.kind = "{config.kind}" returned a module with lazy layers, whose sizes are '
             "not known yet; let the function call it once, on torch.zeros(2, *spec.input_shape)"
         )
-    if table.pretrained:
+    if config.pretrained:
         prepare_pretrained(module, spec)
     return module

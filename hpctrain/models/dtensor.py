@@ -1,4 +1,4 @@
-"""Tensors that torch spreads over ranks (`DTensor`), as a checkpoint keeps them: each its part."""
+"""Helpers for sharded tensors (`DTensor`, as in FSDP2): local shards and their checkpoint form."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hpctrain.state import Pieces, Placed, Span, State
 
 
 def is_spread(tensor: Any) -> bool:
-    """Local. Whether a tensor is one of torch's `DTensor`s; does not import them."""
+    """Return True if the tensor is a `DTensor`, without importing that class. Local."""
     return hasattr(tensor, "to_local")
 
 
@@ -22,7 +22,7 @@ def reshard(module: nn.Module) -> None:
     They stay gathered after a forward pass without backward, and the next pass would reuse them.
     """
     if not uses_fsdp1(module):
-        module.state_dict()  # its hooks do that, also in a submodule of the FSDP2 root
+        module.state_dict()  # its hooks reshard, even in a submodule of the FSDP2 root
 
 
 def uses_fsdp1(module: nn.Module) -> bool:
@@ -34,46 +34,56 @@ def uses_fsdp1(module: nn.Module) -> bool:
 
 
 def local_part(tensor: Any) -> Tensor:
-    """Local. What this rank holds of a tensor, in the same memory."""
+    """Return this rank's shard of a `DTensor`, or a plain tensor, detached and not copied.
+
+    Local.
+    """
     local: Tensor = tensor.detach()
     return local.to_local() if is_spread(local) else local  # type: ignore[attr-defined] # DTensor
 
 
 def slot_of(tensor: Any) -> list[int]:
-    """Local. Which part of a spread tensor this rank holds."""
+    """Return this rank's index along each mesh dimension over which a `DTensor` is sharded.
+
+    Local.
+    """
     mesh = tensor.device_mesh
-    return [mesh.get_local_rank(at) for at, p in enumerate(tensor.placements) if _is_cut(p)]
+    return [mesh.get_local_rank(dim) for dim, p in enumerate(tensor.placements) if _is_cut(p)]
 
 
 def _is_cut(placement: Any) -> bool:
-    """Torch's `_StridedShard`, of tensor parallelism below FSDP2, is no `Shard`."""
+    """Return True for a sharding placement, including `_StridedShard`, which is not a `Shard`.
+
+    Torch uses `_StridedShard` for tensor parallelism below FSDP2.
+    """
     return not (placement.is_replicate() or placement.is_partial())
 
 
 def part_of(tensor: Any) -> Placed:
-    """Local. What this rank holds of a spread tensor, (entries,), as pieces of the whole.
+    """Return this rank's shard of a `DTensor`, flattened, with its spans in the full tensor. Local.
 
-    Where the ranks hold several copies of the whole, each copy is a party, which who saves adds.
+    If the ranks hold several replicas of the full tensor, the caller must add the replica index to
+    the result's `Pieces` before saving it.
 
     Raises:
-        UsageError: it is cut along several of its dimensions.
+        UsageError: The tensor is sharded along more than one dimension.
     """
     local = local_part(tensor)
-    cuts = [(at, p.dim) for at, p in enumerate(tensor.placements) if _is_cut(p)]
-    if not cuts:
+    sharded = [(at, p.dim) for at, p in enumerate(tensor.placements) if _is_cut(p)]
+    if not sharded:
         return Placed(local)
-    if len(cuts) > 1:
+    if len(sharded) > 1:
         raise UsageError(
             "a tensor that is cut along several dimensions, as by tensor parallelism with "
             "fully_shard, cannot be saved by hpctrain; save it with torch.distributed.checkpoint"
         )
-    ((mesh_dim, dim),) = cuts
-    # Unlike get_local_rank, get_coordinate works after destroy_process_group, for the last save.
-    ranks, mine = tensor.device_mesh.size(mesh_dim), tensor.device_mesh.get_coordinate()[mesh_dim]
+    ((mesh_dim, dim),) = sharded
+    # Unlike get_local_rank, get_coordinate works after destroy_process_group, for a final save.
+    ranks, rank = tensor.device_mesh.size(mesh_dim), tensor.device_mesh.get_coordinate()[mesh_dim]
     length, inner = tensor.shape[dim], tensor.shape[dim + 1 :].numel()
-    each = -(-length // ranks)  # as torch.chunk cuts
-    first = min(mine * each, length)
-    block = (min(first + each, length) - first) * inner
+    chunk = -(-length // ranks)  # as in torch.chunk
+    first = min(rank * chunk, length)
+    block = (min(first + chunk, length) - first) * inner
     spans: tuple[Span, ...] = ()
     if local.numel():
         last = (tensor.shape[:dim].numel() - 1) * length * inner
@@ -81,31 +91,37 @@ def part_of(tensor: Any) -> Placed:
     return Placed(local.reshape(-1), "pieces", "keep", Pieces(0, 1, spans))
 
 
-def by_slot(state: State, slot: int) -> State:
-    """Local. A state that belongs to one part of a spread model, under names of its own.
+def by_slot(state: State, shard: int) -> State:
+    """Prefix the tensor names of a state with a shard index, for a checkpoint. Local.
 
-    With another number of ranks it is lost.
+    Such a state belongs to one shard of the model, and is dropped if the world size changes.
     """
     tensors = {}
     for name, placed in state.tensors.items():
         if placed.pieces is None:
             placed = Placed(placed.tensor, "per_rank", "reset")
-        tensors[f"{slot}.{name}"] = placed
+        tensors[f"{shard}.{name}"] = placed
     return State(tensors, state.counters)
 
 
-def of_slot(state: State, slot: int) -> State:
-    """Local. The opposite."""
-    return State(State(state.tensors).below(str(slot)).tensors, state.counters)
+def of_slot(state: State, shard: int) -> State:
+    """Return the part of a checkpointed state that `prefix_with_shard` stored for a shard.
+
+    Local.
+    """
+    return State(State(state.tensors).below(str(shard)).tensors, state.counters)
 
 
-def spread_like(whole: Any, local: Tensor) -> Any:
-    """Local. A rank's part of a tensor that lies over the ranks as `whole` does."""
-    return type(whole.data).from_local(
-        local.reshape(whole.to_local().shape),
-        whole.device_mesh,
-        whole.placements,
+def spread_like(template: Any, local: Tensor) -> Any:
+    """Wrap a local shard as a `DTensor` with the mesh, placements and shape of `template`.
+
+    Local.
+    """
+    return type(template.data).from_local(
+        local.reshape(template.to_local().shape),
+        template.device_mesh,
+        template.placements,
         run_check=False,
-        shape=whole.shape,
-        stride=whole.stride(),
+        shape=template.shape,
+        stride=template.stride(),
     )

@@ -1,9 +1,9 @@
-"""The running average of a model's weights: smoother than the weights themselves, often better.
+"""Exponential moving average (EMA) of a model's weights, which often validates better.
 
     average <- d average + (1 - d) weights;   d = min(decay, (1 + t) / (10 + t)) after step t
 
-Source of d: TensorFlow's tf.train.ExponentialMovingAverage with `num_updates`, which forgets the
-first weights soon. Buffers, such as running statistics, are the model's.
+Source of d: TensorFlow's tf.train.ExponentialMovingAverage with `num_updates`, which quickly
+forgets the initial weights. Buffers, such as running statistics, are not averaged.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from hpctrain.state import Placed, State
 
 
 class AveragedWeights:
-    """Of one model, equal on all ranks. All methods are local.
+    """Exponential moving average of a model's parameters, equal on all ranks. Local.
 
     Args:
-        flat: The model, at its first weights.
-        decay: Most of the old average that a step keeps; 0: there is none, and nothing happens.
+        flat: The model, with its initial weights.
+        decay: The maximum decay factor. 0 disables the average.
     """
 
     def __init__(self, flat: FlatModel, decay: float) -> None:
@@ -28,7 +28,7 @@ class AveragedWeights:
         self._average_P = flat.params_P.clone() if decay else flat.params_P
 
     def update(self) -> None:
-        """After a step."""
+        """Move the average towards the current weights; call it after each optimizer step."""
         if self._decay:
             self._steps += 1
             decay = min(self._decay, (1 + self._steps) / (10 + self._steps))
@@ -36,27 +36,25 @@ class AveragedWeights:
 
     @contextmanager
     def in_place(self) -> Iterator[None]:
-        """The model has the average inside the block."""
+        """Load the averaged weights into the model for the duration of a `with` block."""
         if not self._decay:
             yield
             return
-        own_P = self._flat.params_P.clone()
+        saved_P = self._flat.params_P.clone()
         self._flat.params_P.copy_(self._average_P)
         try:
             yield
         finally:
-            self._flat.params_P.copy_(own_P)
+            self._flat.params_P.copy_(saved_P)
 
     def state(self) -> State:
-        """The parameters' names, as in the model's own state."""
-        views = self._flat.views(self._average_P)
-        named = zip(self._flat.names, views, strict=True)
-        return State(
-            {f"param.{name}": Placed(view) for name, view in named}, {"steps": self._steps}
-        )
+        """Return the averaged weights, named like the model's parameters, and the step count."""
+        named = zip(self._flat.names, self._flat.views(self._average_P), strict=True)
+        tensors = {f"param.{name}": Placed(view) for name, view in named}
+        return State(tensors, {"steps": self._steps})
 
     def load_state(self, state: State) -> None:
-        """Go on with a stored average."""
+        """Restore the averaged weights and the step count from a checkpoint."""
         for name, placed in self.state().tensors.items():
             placed.tensor.copy_(state.tensors[name].tensor)
         self._steps = int(state.counters["steps"] or 0)

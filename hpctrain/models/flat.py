@@ -1,19 +1,19 @@
-"""All trainable parameters of a module as one flat vector, and their gradients as another.
+"""Keeps a module's trainable parameters in one flat vector, and their gradients in another.
 
-The module's parameters become views into `params_P`, their `.grad` views into `grads_P`: backward
-adds into the vector in place, an exchange sends contiguous pieces of it, an optimiser updates it in
-one fused call, and nothing is ever copied together or apart. Order: `named_parameters()`, unless an
-exchange wants some last; a tied parameter appears once, under its first name. What torch.compile
-wraps keeps the names that it has uncompiled.
+The parameters become views of `params_P`, and their `.grad` tensors views of `grads_P`. The
+backward pass accumulates into the vector in place, a gradient exchange sends contiguous slices of
+it, and an optimizer updates it in one fused call, all without copies. The order is that of
+`named_parameters()`, unless an exchange places some parameters last. A tied parameter appears once,
+under its first name. Names do not include the prefix that `torch.compile` adds.
 
-torch.compile makes faster code for a parameter that begins at a multiple of 16 bytes, and uses it
-for all equal layers, wherever theirs begin. On a GPU that ends in a crash or in wrong numbers. It
-goes by `storage_offset`; so where one parameter begins elsewhere, each has a storage of its own,
-which begins one entry earlier. The vector itself has no gaps.
+`torch.compile` generates faster code for a parameter that is aligned to 16 bytes, and reuses it for
+all equal layers, whatever their alignment. On a GPU that crashes or gives wrong results. It decides
+by `storage_offset`. So if any parameter is unaligned, each gets a separate storage that starts one
+element before it. The vector itself has no gaps.
 
-A weight in channels-last lies there in that order, any other in the order of its shape. Whatever is
-as long as the vector (moments, residuals, centres) lies the same way, in messages and checkpoints
-too. So all ranks take the order of rank 0, and a continued run the one that it began with.
+A channels-last weight is stored in that order, and any other weight contiguously. Every vector of
+the same length (moments, residuals, center variables) has the same layout, in messages and
+checkpoints too. So all ranks use rank 0's layout, and a resumed run the one that it started with.
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
 
 _ALIGNED = 16
-"""Bytes, as Inductor has it."""
+"""The alignment that Inductor assumes for its faster code."""
 
 
 class FlatModel:
-    """A module whose parameters and gradients live in two flat vectors.
+    """A module whose parameters and gradients are views of two flat vectors.
 
     Attributes:
-        module: the module. Move it to its device and dtype *before* wrapping it.
-        parameters: its trainable parameters; `parameters[i]` is `names[i]`.
-        names, shapes: of each parameter, in order.
-        slices: where each parameter lies in both vectors.
-        n_params: P, the length of both.
-        grads_P: the gradients, contiguous, of the parameters' dtype, on their device.
-        on_ready: called with [start, stop) of a part of the gradient that is complete, before an
-            exchange that starts during backward may change it; None = nobody asks.
+        module: The module. Move it to its device and dtype *before* wrapping it.
+        parameters: Its trainable parameters; `parameters[i]` is named `names[i]`.
+        names, shapes: The name and the shape of each parameter, in order.
+        slices: The slice of each parameter in both vectors.
+        n_params: P, the length of both vectors.
+        grads_P: The contiguous gradient vector, with the parameters' dtype and device.
+        on_ready: Optional callback, called with [start, stop) when that part of the gradient is
+            complete and before an exchange that overlaps with the backward pass may change it.
     """
 
     def __init__(
@@ -59,19 +59,21 @@ class FlatModel:
         comes_last: Callable[[torch.Size], bool] | None = None,
         held: Collection[nn.Parameter] | None = None,
     ) -> None:
-        """Local. Overwrites `p.data` and `p.grad` of every parameter it holds; gradients become 0.
+        """Flatten the module: overwrite `.data` and `.grad` of its parameters with views. Local.
+
+        The parameters keep their values, and the gradients become 0.
 
         Args:
             module: The module.
-            comes_last: Whether a parameter of that shape stands behind all others.
-            held: The parameters it holds; default: the trainable ones.
+            comes_last: Returns True for the shapes of parameters to place after all others.
+            held: The parameters to include. Default: the trainable ones.
 
         Raises:
-            ConfigError: no trainable parameter, or not all of one device and of float32 or
-                float64.
+            ConfigError: There is no trainable parameter, or the parameters do not share one device
+                and one dtype, float32 or float64.
         """
         self.module = module
-        # A model that comes whole in evaluation mode, as from transformers, is to be trained.
+        # A model that is entirely in eval mode, as from transformers, is meant to be trained.
         self._in_evaluation = [m for m in module.modules() if module.training and not m.training]
         ids = None if held is None else set(map(id, held))
         named = [
@@ -80,9 +82,7 @@ class FlatModel:
             if (p.requires_grad if ids is None else id(p) in ids)
         ]
         if held is None and not named:
-            raise ConfigError(
-                "the model has no trainable parameter (requires_grad); nothing to train"
-            )
+            raise ConfigError("the model has no trainable parameter (requires_grad) to train")
         _require_uniform(named)
         if comes_last is not None:
             named.sort(key=lambda item: comes_last(item[1].shape))
@@ -97,17 +97,20 @@ class FlatModel:
         self._channels_last = [is_channels_last(p) for p in self.parameters]
         self._apart = _may_be_misread(self.parameters, self.slices)
         like = self.parameters[0].detach() if named else torch.empty(0)
-        before = _ALIGNED // like.element_size() if self._apart else 0
-        self._params_P = like.new_zeros(before + self.n_params)[before:]
+        padding = _ALIGNED // like.element_size() if self._apart else 0
+        self._params_P = like.new_zeros(padding + self.n_params)[padding:]
         self.grads_P = torch.zeros_like(self._params_P)
         self.on_ready: Callable[[int, int], None] | None = None
         if self._apart and torch_compat.compiler_is_loaded():
-            torch.compiler.reset()  # what was compiled before goes by where parameters began
+            torch.compiler.reset()  # code compiled earlier assumes the old storage offsets
         self._place([p.detach() for p in self.parameters])
         self.attach_gradients()
 
     def _place(self, values: list[Tensor]) -> None:
-        """Make the parameters views of the vector, with these values; none of them lies there."""
+        """Make the parameters views of the flat vector and fill them with `values`.
+
+        The values must not alias the vector.
+        """
         self._grad_views = dict(zip(self.parameters, self.views(self.grads_P), strict=True))
         parts = [self._params_P[where] for where in self.slices]
         if self._apart:
@@ -119,48 +122,52 @@ class FlatModel:
 
     @property
     def params_P(self) -> Tensor:
-        """The parameters, as `grads_P`: always the same memory, also after `p.data = ...`. Local.
+        """The flat parameter vector (P,); always the same memory, even after `p.data = ...`. Local.
 
-        Who keeps it, or a part of it, calls `adopt_parameters` before each use.
+        A caller that keeps it, or a slice of it, must call `adopt_parameters` before each use.
         """
         self.adopt_parameters()
         return self._params_P
 
     def train(self) -> None:
-        """Training mode, but for parts that the module came with in evaluation mode. Local."""
+        """Set training mode, except for submodules that were originally in eval mode. Local."""
         self.module.train()
-        for part in self._in_evaluation:
-            part.training = False
+        for submodule in self._in_evaluation:
+            submodule.training = False
 
     def view(self, position: int, entries_N: Tensor) -> Tensor:
-        """One parameter's part of a flat vector, with the parameter's shape and strides. Local."""
+        """View a flat slice with the shape and strides of the parameter at `position`. Local."""
         return shaped(entries_N, self.shapes[position], channels_last=self._channels_last[position])
 
     def views(self, vector_P: Tensor) -> list[Tensor]:
-        """The `view` of each parameter in a flat vector. Local."""
+        """Split a flat vector (P,) into one view per parameter, shaped like that parameter.
+
+        Local.
+        """
         return [self.view(position, vector_P[where]) for position, where in enumerate(self.slices)]
 
     @property
     def layout(self) -> dict[str, Counter]:
-        """Counters for a checkpoint: "channels_last.<name>" of each weight that lies so. Local."""
+        """Checkpoint counters "channels_last.<name>" that mark the channels-last weights. Local."""
         named = zip(self.names, self._channels_last, strict=True)
         return {f"{CHANNELS_LAST}{name}": True for name, last in named if last}
 
     def take_layout(self, counters: Mapping[str, Counter]) -> None:
-        """Lay parameters and gradients as another `layout` has them, with their values. Local.
+        """Rearrange parameters and gradients to match a saved `layout`, keeping values. Local.
 
-        Other flat vectors are the caller's to overwrite.
+        The caller must overwrite any other flat vectors, such as optimizer moments.
         """
         named = zip(self.names, self.shapes, strict=True)
         self._lay([len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named])
 
     @torch.no_grad()
-    def _lay(self, wanted: list[bool]) -> None:
-        if wanted == self._channels_last:
+    def _lay(self, flags: list[bool]) -> None:
+        """Store the flagged parameters and their gradients channels-last, keeping the values."""
+        if flags == self._channels_last:
             return
         values, gradients = self.views(self.params_P.clone()), self.views(self.grads_P.clone())
         owned = [self.owns_gradient(p) for p in self.parameters]
-        self._channels_last = wanted
+        self._channels_last = flags
         self._place(values)
         for p, gradient, was_owned in zip(self.parameters, gradients, owned, strict=True):
             self._grad_views[p].copy_(gradient)
@@ -168,18 +175,18 @@ class FlatModel:
                 p.grad = self._grad_views[p]
 
     def agree_on_layout(self, comm: Communicator, root: int = 0) -> None:
-        """As `take_layout`, of rank `root`'s. Collective.
+        """Adopt rank `root`'s memory layout (channels-last or not) of every parameter. Collective.
 
         Raises:
-            ConfigError: on all ranks, where their vectors hold different parameters.
+            ConfigError: On all ranks, if their trainable parameters differ in shape or dtype.
         """
         require_alike(comm, zip(self.names, self.parameters, strict=True), "trainable parameters")
-        wanted = np.array(self._channels_last, np.uint8)
-        comm.broadcast(wanted, root)
-        self._lay(wanted.astype(bool).tolist())
+        flags = np.array(self._channels_last, np.uint8)
+        comm.broadcast(flags, root)
+        self._lay(flags.astype(bool).tolist())
 
     def place_gradients(self, memory_P: Tensor) -> None:
-        """Make `memory_P` (P,) the gradient vector, zeroed: memory that others read too. Local."""
+        """Zero `memory_P` (P,), such as shared memory, and use it as the gradient vector. Local."""
         if (memory_P.shape, memory_P.dtype) != (self.grads_P.shape, self.grads_P.dtype):
             raise ValueError(
                 f"gradients are {tuple(self.grads_P.shape)} {self.grads_P.dtype}; got memory for "
@@ -191,10 +198,12 @@ class FlatModel:
 
     @torch.no_grad()
     def adopt_parameters(self) -> None:
-        """Bring parameters that were given other memory back into `params_P`. Local.
+        """Copy parameters whose `.data` was reassigned back into `params_P`, and rebind them.
+
+        Local.
 
         Raises:
-            ConfigError: one has another shape, dtype or device than it had.
+            ConfigError: A parameter's shape, dtype or device has changed.
         """
         if [p.data_ptr() for p in self.parameters] == self._addresses:
             return
@@ -208,9 +217,9 @@ class FlatModel:
                     "shapes, dtype and device before hpctrain gets it"
                 )
         first = self._params_P.data_ptr()
-        own = range(first, first + self._params_P.nbytes)
+        addresses = range(first, first + self._params_P.nbytes)
         # Parameters may have changed places with each other.
-        values = [p.clone() if p.data_ptr() in own else p for _, p, _ in moved]
+        values = [p.clone() if p.data_ptr() in addresses else p for _, p, _ in moved]
         for (_, p, view), value in zip(moved, values, strict=True):
             view.copy_(value)
             p.data = view
@@ -220,11 +229,11 @@ class FlatModel:
         self.grads_P.zero_()
 
     def grad_norm(self) -> float:
-        """Euclidean norm of `grads_P`. Local."""
+        """Return the Euclidean norm of the flat gradient vector. Local."""
         return float(vector_ops.norm(self.grads_P))
 
     def owns_gradient(self, parameter: nn.Parameter) -> bool:
-        """Whether `parameter.grad` lies in `grads_P`. Local.
+        """Return True if `parameter.grad` is the parameter's view of `grads_P`. Local.
 
         False after `optimizer.zero_grad(set_to_none=True)` or an assignment to `.grad`.
         """
@@ -237,21 +246,20 @@ class FlatModel:
         )
 
     def adopt_gradient(self, parameter: nn.Parameter) -> None:
-        """Bring a gradient that `owns_gradient` disclaims back into `grads_P`. Local.
+        """Copy a parameter's reassigned `.grad` into `grads_P`, and rebind it to its view. Local.
 
-        The parameter's part of `grads_P` is overwritten with its `.grad` (zero where that is None)
-        and becomes its `.grad` again.
+        A gradient of None becomes zeros.
         """
         view = self._grad_views[parameter]
         if parameter.grad is None:
             view.zero_()
         else:
-            given = parameter.grad.detach()
-            view.copy_(given.to_dense() if given.is_sparse else given)
+            grad = parameter.grad.detach()
+            view.copy_(grad.to_dense() if grad.is_sparse else grad)
         parameter.grad = view
 
     def adopt_gradients(self) -> None:
-        """`adopt_gradient` of all that were set to None or assigned. Local."""
+        """Copy every `.grad` that was reassigned or set to None back into `grads_P`. Local."""
         for parameter in self.parameters:
             if not self.owns_gradient(parameter):
                 self.adopt_gradient(parameter)
@@ -263,46 +271,50 @@ class FlatModel:
 
     @property
     def buffers(self) -> dict[str, Tensor]:
-        """As `persistent_buffers`, of this module."""
+        """The module's persistent buffers, such as running statistics, by name."""
         from hpctrain.models.module_state import persistent_buffers
 
         return persistent_buffers(self.module)
 
     def broadcast(self, comm: Communicator, root: int = 0) -> None:
-        """Take every parameter and buffer of rank `root`, and its layout. Collective.
+        """Broadcast all parameters, buffers and the memory layout from rank `root`. Collective.
 
         Raises:
-            BackendError: as `gpus.require_apart`.
-            ConfigError: on all ranks, where their models differ.
+            BackendError: Several ranks use the same GPU.
+            ConfigError: On all ranks, if their models differ.
         """
         gpu_assignment.require_apart(comm, self._params_P.device)
         self.agree_on_layout(comm, root)
         others = [(n, p) for n, p in self.module.named_parameters() if p not in self._grad_views]
         others_and_buffers = [*others, *self.module.named_buffers()]
         require_alike(comm, others_and_buffers, "other parameters or buffers")
-        for name, given in [("", self.params_P), *others_and_buffers]:
-            tensor = given.detach()
+        for name, source in [("", self.params_P), *others_and_buffers]:
+            tensor = source.detach()
             flat = tensor.cpu().contiguous().flatten()
             comm.broadcast(flat.view(torch.uint8).numpy(), root)
             if tensor.is_cpu and tensor.is_contiguous():
-                continue  # it came in place
+                continue  # the broadcast was in place
             try:
                 tensor.copy_(flat.view(tensor.shape))
             except RuntimeError as error:
                 if not name or isinstance(error, torch.cuda.OutOfMemoryError):
                     raise
-                kind = "parameter" if isinstance(given, nn.Parameter) else "buffer"
+                kind = "parameter" if isinstance(source, nn.Parameter) else "buffer"
                 raise ConfigError(f"the {kind} {name}: {error}") from error
 
     def state(self) -> State:
-        """As `module_state`, of this model, and its `layout`. Local."""
+        """Return the module's parameters, buffers and memory layout for a checkpoint. Local."""
         from hpctrain.models.module_state import module_state
 
         state = module_state(self.module)
         return State(state.tensors, state.counters | self.layout)
 
     def load_state(self, state: State) -> None:
-        """As `load_module_state`, in the stored layout. Local."""
+        """Restore the module from a checkpoint, in the memory layout that was saved. Local.
+
+        Raises:
+            ConfigError: The checkpoint belongs to another model.
+        """
         from hpctrain.models.module_state import load_module_state
 
         self.take_layout(state.counters)
@@ -314,7 +326,7 @@ class FlatModel:
 
 
 def all_finite(values: Tensor) -> bool:
-    """Whether there is neither inf nor NaN. Local; one pass without a copy."""
+    """Return True if a tensor has no inf or NaN, usually in one pass and without a copy. Local."""
     if math.isfinite(values.sum().item()):
         return True
     # The sum of large entries may overflow.
@@ -323,7 +335,7 @@ def all_finite(values: Tensor) -> bool:
 
 
 def _may_be_misread(parameters: list[nn.Parameter], slices: list[slice]) -> bool:
-    """Whether code that torch compiles for one parameter may be wrong for another."""
+    """Return True if a GPU parameter would start unaligned, which breaks reused compiled code."""
     if not parameters or parameters[0].device.type == "cpu":
         return False
     itemsize = parameters[0].element_size()
@@ -331,21 +343,21 @@ def _may_be_misread(parameters: list[nn.Parameter], slices: list[slice]) -> bool
 
 
 def _in_own_storage(part_N: Tensor) -> Tensor:
-    """The same memory, as the second entry and the following ones of a storage."""
+    """Return the same memory as a tensor with a separate storage and a storage offset of 1."""
     before = part_N.as_strided((1 + len(part_N),), (1,), part_N.storage_offset() - 1)
     return dlpack.from_dlpack(before)[1:]
 
 
 def _require_uniform(named: list[tuple[str, nn.Parameter]]) -> None:
-    """One device, one dtype, float32 or float64."""
+    """Raise `ConfigError` unless all parameters share one device and are float32 or float64."""
     if not named:
         return
     first_name, first = named[0]
     for name, p in named:
         if p.dtype not in (torch.float32, torch.float64):
-            remedy = "half precision is for autocast and for the wire"
+            remedy = "half precision is for autocast and for communication"
             if p.is_complex():
-                remedy = "hpctrain.attach trains complex ones, in a loop of your own"
+                remedy = "hpctrain.attach trains complex ones, in a custom training loop"
             raise ConfigError(
                 f'parameter "{name}" is {p.dtype}; parameters must be float32 or float64 ({remedy})'
             )

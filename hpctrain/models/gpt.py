@@ -30,15 +30,17 @@ if TYPE_CHECKING:
     from hpctrain.models.config import Gpt
 
 _MULTIPLE = 64
-"""Of rows: GPT-2's 50,257 tokens would make a slow product."""
+"""The vocabulary is padded to a multiple of this; GPT-2's 50,257 rows make a slow matmul."""
 
 
-def make_gpt(table: Gpt, spec: Spec) -> nn.Module:
-    """The module for `spec`: int64 (B, T ≤ context) -> (B, T, n_outputs). Local."""
-    return _GptModule(table, spec.input_shape[0], spec.n_outputs)
+def make_gpt(config: Gpt, spec: Spec) -> nn.Module:
+    """Build the GPT model, which maps int64 tokens (B, T ≤ context) to (B, T, n_outputs). Local."""
+    return _GptModule(config, spec.input_shape[0], spec.n_outputs)
 
 
 class _Layer(nn.Module):
+    """Pre-norm transformer block: causal self-attention and an MLP, each with a residual."""
+
     def __init__(self, config: Gpt) -> None:
         super().__init__()
         d = config.d_model
@@ -64,6 +66,8 @@ class _Layer(nn.Module):
 
 
 class _GptModule(nn.Module):
+    """Decoder-only transformer with learned positions and an output layer tied to the embedding."""
+
     def __init__(self, config: Gpt, context: int, vocabulary: int) -> None:
         super().__init__()
         self.token = nn.Embedding(vocabulary, config.d_model)
@@ -78,10 +82,10 @@ class _GptModule(nn.Module):
                 nn.init.normal_(parameter, std=residual_std if writes_residual else 0.02)
 
     def forward(self, tokens_BT: Tensor) -> Tensor:
-        length, most = tokens_BT.shape[1], self.position.num_embeddings
-        if length > most:
+        length, context = tokens_BT.shape[1], self.position.num_embeddings
+        if length > context:
             raise ConfigError(
-                f'model.kind = "gpt" knows {most} places, as many as the first item has, and a '
+                f'model.kind = "gpt" has {context} positions, as many as the first item, but a '
                 f"batch has {length}; let data.collate pad all items to one length"
             )
         positions_T = torch.arange(length, device=tokens_BT.device)
@@ -92,8 +96,11 @@ class _GptModule(nn.Module):
 
 
 def head(x_BTD: Tensor, token_VD: Tensor) -> Tensor:
-    """The logits (B, T, V); on a GPU by a table with as many rows as its matrix units like."""
-    surplus = -len(token_VD) % _MULTIPLE if x_BTD.is_cuda else 0
-    if not surplus:
+    """Project hidden states onto the token embeddings to get the logits (B, T, V).
+
+    On a GPU the embedding matrix is padded to a number of rows that suits the tensor cores.
+    """
+    padding = -len(token_VD) % _MULTIPLE if x_BTD.is_cuda else 0
+    if not padding:
         return F.linear(x_BTD, token_VD)
-    return F.linear(x_BTD, F.pad(token_VD, (0, 0, 0, surplus)))[..., : len(token_VD)]
+    return F.linear(x_BTD, F.pad(token_VD, (0, 0, 0, padding)))[..., : len(token_VD)]

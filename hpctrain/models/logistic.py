@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from hpctrain.models.config import Logistic
 
 
-def make_logistic(table: Logistic, spec: Spec) -> nn.Module:
-    """The module for `spec`. Local."""
+def make_logistic(config: Logistic, spec: Spec) -> nn.Module:
+    """Build a zero-initialized linear model; binary classification gets one output. Local."""
     binary = spec.task == "classification" and spec.n_outputs == 2
-    binary = binary and spec.ignore_index is None  # the loss that leaves some out is softmax
+    binary = binary and spec.ignore_index is None  # ignore_index needs the softmax loss
     n_inputs = torch.Size(spec.input_shape).numel()
-    linear = nn.Linear(n_inputs, 1 if binary else spec.n_outputs, bias=table.bias)
+    linear = nn.Linear(n_inputs, 1 if binary else spec.n_outputs, bias=config.bias)
     for parameter in linear.parameters():
         nn.init.zeros_(parameter)
     return nn.Sequential(OrderedDict(flatten=nn.Flatten(), linear=linear))

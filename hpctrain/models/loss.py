@@ -1,12 +1,12 @@
-"""The loss of each sample, for every task.
+"""Per-sample losses and accuracy for classification, language modelling and regression.
 
-    classification   cross-entropy of the softmax; with one output for two classes, of the sigmoid
-    language         the mean over the window's tokens of the softmax cross-entropy (nats per token)
+    classification   softmax cross-entropy; sigmoid cross-entropy for two classes with one output
+    language         softmax cross-entropy, averaged over the window's tokens (nats per token)
     regression       ½·‖outputs - targets‖², half the sum of squares over a sample's values
 
-A mean over samples is never taken here: the caller sums, and divides by the global count. Where
-pixels or tokens have classes of their own, or some do not count, a sample's loss is the sum over
-those that do, and `counts` tells how many these are.
+No mean over samples is taken here: the caller sums, and divides by the global count. With per-pixel
+or per-token labels, or with ignored targets, a sample's loss is the sum over its valid targets, and
+`count_targets` returns their number.
 """
 
 from __future__ import annotations
@@ -33,42 +33,42 @@ Result = TypeVar("Result")
 def per_sample_loss(
     module: nn.Module, spec: Spec, inputs: Part, targets: Part, *, compiles: bool = False
 ) -> tuple[Tensor, Tensor]:
-    """Forward pass, then each sample's loss and correctness. Local.
+    """Run the forward pass and return each sample's loss and correctness. Local.
 
     Args:
-        module: the model. If it has a method `per_sample_loss(inputs, targets)`, that is called
-            instead; it returns loss_B, or the pair (loss_B, correct_B). Where items are no pairs,
-            it is called with the batch alone.
-        spec: the data's description.
-        inputs: (B, *input_shape); float inputs are converted to the dtype of the parameters.
-        targets: classification int64 (B,); language int64 (B, T); regression float (B, ...) of
-            n_outputs numbers each. With `spec.many_labels` int64 (B, ...), and the model's
-            outputs are (B, classes, ...).
-        compiles: whether torch.compile makes the loss of tokens and pixels: it reads the outputs as
-            the model gives them, and writes none of their size but the gradient.
+        module: The model. If it has a method `per_sample_loss(inputs, targets)`, that is called
+            instead and returns loss_B or (loss_B, correct_B). If the items are not (input, target)
+            pairs, it is called with the batch alone.
+        spec: The description of the data.
+        inputs: (B, *input_shape). Float inputs are converted to the parameters' dtype.
+        targets: int64 (B,) for classification, int64 (B, T) for language, float (B, ...) with
+            n_outputs values each for regression. With `spec.many_labels` they are int64 (B, ...),
+            and the model's outputs are (B, classes, ...).
+        compiles: Compile the per-token or per-pixel loss with `torch.compile`. It then reads the
+            outputs in their own dtype and allocates nothing of their size except the gradient.
 
     Returns:
-        loss_B in the dtype of the parameters (also under autocast), differentiable, and correct_B
-        in the same dtype: 1 or 0 per sample, for language the fraction of tokens predicted, NaN
-        for regression and for a model that does not say.
+        loss_B, differentiable and in the parameters' dtype even under autocast, and correct_B in
+        the same dtype: 1 or 0 per sample, the fraction of correct tokens for language, and NaN for
+        regression and for a custom loss that does not report it.
 
     Raises:
-        ConfigError: the model's outputs have the wrong shape.
+        ConfigError: The model's outputs have the wrong shape.
     """
     dtype = dtype_of(module)
     inputs = floats_as(inputs, dtype)
-    own_loss = getattr(module, "per_sample_loss", None)
-    if own_loss is not None:
-        given = arguments(inputs, targets)
-        loss_B, correct_B = _checked(own_loss(*given), len(inputs), dtype)
-        own_counts = getattr(module, "counts", None)
-        if own_counts is not None:  # a mean over nothing is NaN
-            some_B = torch.as_tensor(own_counts(*given), device=loss_B.device) > 0
-            loss_B = loss_B.where(some_B, 0)
+    custom_loss = getattr(module, "per_sample_loss", None)
+    if custom_loss is not None:
+        args = arguments(inputs, targets)
+        loss_B, correct_B = _checked(custom_loss(*args), len(inputs), dtype)
+        custom_counts = getattr(module, "counts", None)
+        if custom_counts is not None:  # a mean over nothing is NaN
+            valid_B = torch.as_tensor(custom_counts(*args), device=loss_B.device) > 0
+            loss_B = loss_B.where(valid_B, 0)
         return loss_B, correct_B
     if spec.task == "own" or isinstance(targets, Nested):
         raise ConfigError(
-            "no built-in loss is for such data. Give the model a method per_sample_loss(inputs, "
+            "no built-in loss fits these data. Give the model a method per_sample_loss(inputs, "
             "targets), or per_sample_loss(batch) where items are no pairs; it returns one loss per "
             "sample"
         )
@@ -82,8 +82,8 @@ def per_sample_loss(
     if spec.many_labels or spec.ignore_index is not None:
         outputs = outputs.movedim(-1, 1) if spec.task == "language" else outputs
         _require_shape(outputs, (len(targets), spec.n_outputs, *targets.shape[1:]))
-        counted = _compiled(counted_loss) if compiles else counted_loss
-        return counted(outputs, targets, _valid(spec, targets), dtype)
+        loss_fn = _compiled(counted_loss) if compiles else counted_loss
+        return loss_fn(outputs, targets, _valid(spec, targets), dtype)
     if spec.task == "language":
         return (_compiled(token_loss) if compiles else token_loss)(outputs, targets, dtype)
     outputs = outputs.to(dtype)
@@ -102,10 +102,10 @@ def per_sample_loss(
 
 
 def require_classes(module: nn.Module, data: DataSets) -> None:
-    """Refuse to learn classes that nobody wants to tell apart. Local.
+    """Reject a classification task whose labels are probably not classes, or only one class. Local.
 
     Raises:
-        DataError: says what they are, and what to do.
+        DataError: The message describes the labels and says what to change.
     """
     if data.spec.task != "classification" or hasattr(module, "per_sample_loss"):
         return
@@ -119,26 +119,31 @@ def require_classes(module: nn.Module, data: DataSets) -> None:
 
 
 def counts_differ(module: nn.Module, spec: Spec) -> bool:
-    """Whether the mean runs over something else than samples; equal on all ranks. Local."""
-    own = hasattr(module, "per_sample_loss")
-    return hasattr(module, "counts") if own else spec.many_labels or spec.ignore_index is not None
+    """Return True if the loss is averaged over tokens or pixels instead of samples. Local.
+
+    The result is equal on all ranks.
+    """
+    custom = hasattr(module, "per_sample_loss")
+    return (
+        hasattr(module, "counts") if custom else spec.many_labels or spec.ignore_index is not None
+    )
 
 
 def counts(module: nn.Module, spec: Spec, inputs: Part, targets: Part) -> float:
-    """How many tokens, pixels, ... of these samples the mean runs over; else samples. Local.
+    """Return the batch's loss denominator: its valid tokens or pixels, else its samples. Local.
 
     Args:
-        module: With a loss of its own it may have a method `counts`, which takes what that does and
-            returns the number for each sample, (B,), or for all of them.
-        spec: The data's description.
+        module: The model. With a custom loss it may have a method `counts`, which takes the same
+            arguments and returns the number per sample, (B,), or in total.
+        spec: The description of the data.
         inputs: (B, ...).
         targets: (B, ...).
     """
     if not counts_differ(module, spec):
         return len(inputs)
-    own: Callable[..., Any] | None = getattr(module, "counts", None)
-    if own is not None:
-        return float(torch.as_tensor(own(*arguments(inputs, targets))).sum())
+    custom: Callable[..., Any] | None = getattr(module, "counts", None)
+    if custom is not None:
+        return float(torch.as_tensor(custom(*arguments(inputs, targets))).sum())
     assert isinstance(targets, Tensor)
     return float(targets.numel() if spec.ignore_index is None else _valid(spec, targets).sum())
 
@@ -146,7 +151,10 @@ def counts(module: nn.Module, spec: Spec, inputs: Part, targets: Part) -> float:
 def held_out_loss(
     module: nn.Module, spec: Spec, inputs: Part, targets: Part, *, compiles: bool = False
 ) -> tuple[Tensor, Tensor]:
-    """`per_sample_loss` without a gradient for the parameters; local, arguments as there."""
+    """Return each sample's loss and correctness, detached, for validation. Local.
+
+    The arguments are those of `per_sample_loss`.
+    """
     loss_B, correct_B = without_gradient(
         lambda: per_sample_loss(module, spec, inputs, targets, compiles=compiles)
     )
@@ -154,17 +162,16 @@ def held_out_loss(
 
 
 def error_in_unit(module: nn.Module, spec: Spec, loss: float) -> dict[str, float]:
-    """What people call the error of a regression, from its mean loss. Local.
+    """Convert a regression's mean loss to the root mean squared error. Local.
 
     Args:
         module: The model.
-        spec: The data's description.
-        loss: Mean over samples.
+        spec: The description of the data.
+        loss: The mean loss over samples.
 
     Returns:
-        "rmse", the root of the mean squared error over samples and outputs, in the unit of the
-        targets; of several that the data scale, in their deviations. {} for other tasks, and for a
-        loss of the model's own.
+        {"rmse": ...} over samples and outputs, in the targets' unit; for several standardized
+        targets, in standard deviations. Empty for other tasks and for a custom loss.
     """
     if spec.task != "regression" or hasattr(module, "per_sample_loss"):
         return {}
@@ -173,10 +180,9 @@ def error_in_unit(module: nn.Module, spec: Spec, loss: float) -> dict[str, float
 
 
 def without_gradient(compute: Callable[[], Result]) -> Result:
-    """What a model computes, if possible without recording it. Local.
+    """Call `compute` under `torch.no_grad()`, and retry with gradients if that fails. Local.
 
-    A model or its loss may itself differentiate, as physics-informed networks do. It fails where no
-    gradients are recorded, and is then computed once more with them.
+    A model or its loss may differentiate internally, as physics-informed networks do.
     """
     try:
         with torch.no_grad():
@@ -188,24 +194,25 @@ def without_gradient(compute: Callable[[], Result]) -> Result:
 
 
 def dtype_of(module: nn.Module) -> torch.dtype:
-    """Of its parameters. Local."""
+    """Return the dtype of the module's first floating-point parameter, or float32. Local."""
     return next((p.dtype for p in module.parameters() if p.is_floating_point()), torch.float32)
 
 
 def floats_as(part: Part, dtype: torch.dtype) -> Part:
-    """Floating-point inputs in the dtype of the parameters; as `Nested.floats_as`. Local."""
+    """Cast the floating-point tensors of a possibly nested batch to `dtype`. Local."""
     if isinstance(part, Nested):
         return part.floats_as(dtype)
     return part.to(dtype) if part.is_floating_point() else part
 
 
 def arguments(inputs: Part, targets: Part) -> list[Any]:
-    """What a method of the user's takes: tensors, or the nesting that the items have."""
+    """Return the arguments for a user's loss method, with the nesting of the data set's items."""
     parts = [part.tree if isinstance(part, Nested) else part for part in (inputs, targets)]
     return parts[:1] if parts[1] is None else parts
 
 
 def _valid(spec: Spec, targets: Tensor) -> Tensor:
+    """Return a boolean mask of the targets that are not `spec.ignore_index`."""
     if spec.ignore_index is None:
         return torch.ones_like(targets, dtype=torch.bool)
     return targets != spec.ignore_index
@@ -213,13 +220,14 @@ def _valid(spec: Spec, targets: Tensor) -> Tensor:
 
 @cache
 def _compiled(loss: Callable[..., tuple[Tensor, Tensor]]) -> Callable[..., tuple[Tensor, Tensor]]:
+    """Return the loss function compiled with `torch.compile`, once per function."""
     return torch.compile(loss)
 
 
 def token_loss(
     outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
-    """Each sample's mean loss over its tokens, and the fraction of them predicted. Local."""
+    """Return each sample's mean cross-entropy and accuracy over its tokens. Local."""
     if _by_hand(outputs_BTV):
         loss_BT, hits_BT = TokenLoss.apply(outputs_BTV, targets_BT, dtype)
         return loss_BT.mean(1), hits_BT.to(dtype).mean(1)
@@ -232,13 +240,13 @@ def token_loss(
 def counted_loss(
     outputs: Tensor, targets: Tensor, valid: Tensor, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
-    """Each sample's sum over the tokens or pixels that count: of the loss, and of hits. Local.
+    """Return each sample's summed loss and number of correct valid tokens or pixels. Local.
 
     Args:
-        outputs: (B, classes, ...).
+        outputs: Logits (B, classes, ...).
         targets: (B, ...).
-        valid: (B, ...), which count.
-        dtype: Of the result.
+        valid: Boolean mask (B, ...) of the targets that count.
+        dtype: The dtype of the results.
     """
     targets = targets.where(valid, 0)
     if _by_hand(outputs):
@@ -247,25 +255,26 @@ def counted_loss(
         loss = F.cross_entropy(outputs.to(dtype), targets, reduction="none")
         hits = outputs.detach().argmax(1) == targets
     hits = hits & valid
-    loss_B, correct_B = (
-        part.view(len(targets), -1).sum(1) for part in (loss.where(valid, 0), hits)
-    )
+    loss_B, correct_B = (t.view(len(targets), -1).sum(1) for t in (loss.where(valid, 0), hits))
     return loss_B, correct_B.to(loss_B.dtype)
 
 
 def _by_hand(outputs: Tensor) -> bool:
-    """Whether `TokenLoss` is to take them: on a CPU results stay those of earlier runs."""
-    plain = not torch_compat.inside_func_transform()  # torch.func does not know it
+    """Return True if `LeanCrossEntropy` applies: in eager mode on a GPU.
+
+    CPUs keep torch's cross-entropy, so that their results match those of earlier runs.
+    """
+    plain = not torch_compat.inside_func_transform()  # torch.func does not support it
     return outputs.is_cuda and plain and not torch.compiler.is_compiling()
 
 
 class TokenLoss(torch.autograd.Function):
-    """The cross-entropy of each token, and whether it was predicted, from logits (..., V).
+    """Memory-saving per-token cross-entropy and top-1 correctness from logits (..., V).
 
-        loss = logit of the likeliest - ln its probability - logit of the target
+        loss = largest logit - ln(its probability) - logit of the target
 
-    That needs the probabilities alone, and so does the gradient. Cross-entropy in torch's own steps
-    writes five tensors of this size, in four of them float32, and this three.
+    The loss and its gradient need only the probabilities. Torch's cross-entropy allocates five
+    tensors of the logits' size, four of them in float32; this function allocates three.
     """
 
     @staticmethod
@@ -277,7 +286,7 @@ class TokenLoss(torch.autograd.Function):
         of_best, of_target = _at(logits, best).to(dtype), _at(logits, targets).to(dtype)
         loss, hits = of_best - _at(probability, best).log() - of_target, best == targets
         ctx.save_for_backward(probability, targets)
-        ctx.form = logits.dtype
+        ctx.logits_dtype = logits.dtype
         ctx.mark_non_differentiable(hits)
         return loss, hits
 
@@ -285,15 +294,16 @@ class TokenLoss(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
         (probability, targets), weight = ctx.saved_tensors, gradients[0]
-        found = torch.empty_like(probability, dtype=ctx.form)
-        torch.mul(probability, weight[..., None], out=found)
+        grad = torch.empty_like(probability, dtype=ctx.logits_dtype)
+        torch.mul(probability, weight[..., None], out=grad)
         of_target = (_at(probability, targets) - 1) * weight
-        found.scatter_(-1, targets[..., None], of_target[..., None].to(ctx.form))
-        return found, None, None
+        grad.scatter_(-1, targets[..., None], of_target[..., None].to(ctx.logits_dtype))
+        return grad, None, None
 
 
-def _at(table: Tensor, where: Tensor) -> Tensor:
-    return table.gather(-1, where[..., None])[..., 0]
+def _at(values: Tensor, indices: Tensor) -> Tensor:
+    """Select one element along the last dimension for each index: (..., V), (...) -> (...)."""
+    return values.gather(-1, indices[..., None])[..., 0]
 
 
 def _require_shape(outputs: Tensor, expected: tuple[int, ...]) -> None:
@@ -307,7 +317,7 @@ def _require_shape(outputs: Tensor, expected: tuple[int, ...]) -> None:
 def _checked(
     returned: Tensor | tuple[Tensor, Tensor], n_samples: int, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
-    """A custom model's per-sample loss, and correctness (NaN when it gives none)."""
+    """Check the shapes of a custom loss's result; return (loss_B, correct_B or NaN) in `dtype`."""
     loss_B, correct_B = returned if isinstance(returned, tuple) else (returned, None)
     if correct_B is None:
         correct_B = torch.full((n_samples,), torch.nan, dtype=dtype, device=loss_B.device)

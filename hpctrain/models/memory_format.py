@@ -1,4 +1,4 @@
-"""The memory layout of images and weights in convolutional models: channels last.
+"""Channels-last memory format for the images, weights and optimizer state of convolutions.
 
 On one CPU core convolutions, and above all max-pooling and batch normalisation, are faster there:
 the CNN trains 1.4-1.7 times as many images per second as with channels first.
@@ -11,10 +11,10 @@ from torch import Tensor, nn
 
 
 class ChannelsLast(nn.Module):
-    """(B, C, H, W) in any layout -> the same values and shape, channels last in memory."""
+    """Converts images (B, C, H, W) to the channels-last memory format, keeping shape and values."""
 
     def forward(self, images: Tensor) -> Tensor:
-        """Local. Copies where the layout differs; (B, H·W·C) is then contiguous."""
+        """Return the images with (B, H·W·C) contiguous, copying only if necessary. Local."""
         b, c, h, w = images.shape
         # Not `contiguous(memory_format=channels_last)`: with one channel that returns its argument,
         # whose strides convolutions read as channels first, and under vmap it does not exist.
@@ -22,7 +22,10 @@ class ChannelsLast(nn.Module):
 
 
 def is_channels_last(weight: Tensor) -> bool:
-    """Whether it lies as `channels_last` or `channels_last_3d` put it, unlike by default. Local."""
+    """Return True if a weight has `channels_last` or `channels_last_3d` strides. Local.
+
+    Strides that are also the default ones do not count.
+    """
     if weight.dim() not in (4, 5) or not weight.movedim(1, -1).is_contiguous():
         return False
     # Not `is_contiguous`: a kernel of 1 x 1 is both, and convolutions go by its strides.
@@ -30,33 +33,30 @@ def is_channels_last(weight: Tensor) -> bool:
 
 
 def shaped(entries_N: Tensor, shape: torch.Size, *, channels_last: bool) -> Tensor:
-    """A view of contiguous entries as a weight of that shape. Local."""
+    """View a flat tensor as a weight of the given shape, contiguous or channels-last. Local."""
     if channels_last:
         return entries_N.view(shape[0], *shape[2:], shape[1]).movedim(-1, 1)
     return entries_N.view(shape)
 
 
 def as_matrix(weight: Tensor) -> Tensor:
-    """A view of what `shaped` gives as (outputs, all else), columns as in memory. Local."""
+    """View a weight as a matrix (outputs, everything else), with columns in memory order. Local."""
     return (weight.movedim(1, -1) if is_channels_last(weight) else weight).view(len(weight), -1)
 
 
 def lay_like_parameters(optimizer: torch.optim.Optimizer) -> None:
-    """Give what an optimizer remembers of each parameter the strides of that parameter. Local.
+    """Give every optimizer state tensor the strides of its parameter. Local.
 
-    Files and messages hold tensors in the order of their shape, and `load_state_dict` leaves them
-    so. Fused kernels pair entries by their place in memory: on a CPU they would update by other
-    entries' moments without a word, on a GPU they refuse.
+    Files and messages store tensors contiguously, and `load_state_dict` leaves them so. Fused
+    kernels pair elements by their position in memory: on a CPU they would silently use the moments
+    of other elements, and on a GPU they raise an error.
     """
     for group in optimizer.param_groups:
         for parameter in group["params"]:
-            memory = optimizer.state.get(parameter, {})
-            for key, value in memory.items() if isinstance(memory, dict) else ():
-                dense = type(value) is type(parameter.data) and not value.is_sparse
-                if (
-                    dense
-                    and value.shape == parameter.shape
-                    and value.stride() != parameter.stride()
-                ):
-                    like = torch.empty_like(parameter, dtype=value.dtype, device=value.device)
-                    memory[key] = like.copy_(value)
+            state = optimizer.state.get(parameter, {})
+            for key, value in state.items() if isinstance(state, dict) else ():
+                if type(value) is not type(parameter.data) or value.is_sparse:
+                    continue
+                if value.shape == parameter.shape and value.stride() != parameter.stride():
+                    restrided = torch.empty_like(parameter, dtype=value.dtype, device=value.device)
+                    state[key] = restrided.copy_(value)

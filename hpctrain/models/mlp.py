@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 _ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh, "gelu": nn.GELU}
 
 
-def make_mlp(table: Mlp, spec: Spec) -> nn.Module:
-    """The module for `spec`: (B, *input_shape) -> (B, n_outputs). Local."""
+def make_mlp(config: Mlp, spec: Spec) -> nn.Module:
+    """Build the multi-layer perceptron, which maps (B, *input_shape) to (B, n_outputs). Local."""
     layers: OrderedDict[str, nn.Module] = OrderedDict(flatten=nn.Flatten())
     width = torch.Size(spec.input_shape).numel()
-    for depth, next_width in enumerate(table.widths, start=1):
+    for depth, next_width in enumerate(config.widths, start=1):
         layers[f"hidden{depth}"] = nn.Linear(width, next_width)
-        layers[f"{table.activation}{depth}"] = _ACTIVATIONS[table.activation]()
-        if table.dropout > 0.0:
-            layers[f"dropout{depth}"] = nn.Dropout(table.dropout)
+        layers[f"{config.activation}{depth}"] = _ACTIVATIONS[config.activation]()
+        if config.dropout > 0.0:
+            layers[f"dropout{depth}"] = nn.Dropout(config.dropout)
         width = next_width
     layers["head"] = nn.Linear(width, spec.n_outputs)
     return nn.Sequential(layers)

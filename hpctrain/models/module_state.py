@@ -1,4 +1,4 @@
-"""A module's part of a checkpoint: parameters, buffers and all else that `state_dict()` holds.
+"""Saves and restores a module's parameters, buffers and other `state_dict()` entries.
 
 Every entry point saves and restores modules through `module_state` and `load_module_state`.
 """
@@ -20,15 +20,15 @@ from hpctrain.models.state_serialization import pack, unpack
 from hpctrain.state import EXTRA, Placed, State, plain_name
 
 FSDP1 = "fsdp1"
-"""The counter that marks a model whose parameters are the flat shards of FSDP1."""
+"""Name of the checkpoint counter that marks parameters as the flat shards of FSDP1."""
 UNSAVED = "unsaved"
-"""The counter that says which entries of `state_dict()` could not be stored, and why."""
+"""Name of the checkpoint counter that says which `state_dict()` entry was skipped, and why."""
 
 _CHECKPOINT_WRAPPER = "_checkpoint_wrapped_module."
 
 
 class _Contents:
-    """Sorts the entries of a module's `state_dict()` into live tensors and the rest. Local.
+    """Separates a module's `state_dict()` into its parameters and buffers, and the rest. Local.
 
     Attributes:
         entries: What `state_dict()` returned. Empty with FSDP1, whose `state_dict()` would gather
@@ -42,9 +42,8 @@ class _Contents:
         self.is_fsdp1 = uses_fsdp1(module)
         # First, because its hooks make FSDP2 register the shards again after an evaluation.
         self.entries: dict[str, Any] = {} if self.is_fsdp1 else module.state_dict()
-        live: dict[str, Tensor] = {
-            f"param.{plain_name(n)}": p for n, p in module.named_parameters()
-        }
+        parameters = module.named_parameters()
+        live: dict[str, Tensor] = {f"param.{plain_name(n)}": p for n, p in parameters}
         live |= {f"buffer.{plain_name(n)}": buffer for n, buffer in module.named_buffers()}
         by_memory = {_memory(tensor): name for name, tensor in reversed(live.items())}
         self.aliases: dict[str, str] = {}
@@ -72,7 +71,7 @@ def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
 
 
 def module_state(module: nn.Module) -> State:
-    """Return a module's state; the tensors alias its memory. Local.
+    """Return a module's state for a checkpoint; the tensors alias the module's memory. Local.
 
     - "param.NAME", frozen ones too, is replicated. Of a DTensor it is this rank's shard, and the
       counter "shape.NAME" is the full shape.
@@ -123,17 +122,17 @@ def load_module_state(module: nn.Module, state: State) -> None:
         if name in resized:  # as in quantization observers and lazy modules
             entries[key] = stored[name].tensor
     if contents.is_fsdp1:
-        for name, part in _with_extra_state(module).items():
+        for name, submodule in _with_extra_state(module).items():
             if name in extra:
-                part.set_extra_state(extra[name])
+                submodule.set_extra_state(extra[name])
     else:
         keys = {plain_name(key): key for key in entries}
         entries.update({keys.get(name, name): value for name, value in extra.items()})
         _load_entries(module, entries, contents.tensors, {n: stored[n] for n in resized})
     if extra or resized:  # a hook may have loaded rounded copies of the parameters
         tensors = _Contents(module).tensors
-        if unfit := _copy_values(tensors, stored):
-            raise _other_shape(unfit[0], tensors[unfit[0]], stored[unfit[0]])
+        if mismatched := _copy_values(tensors, stored):
+            raise _other_shape(mismatched[0], tensors[mismatched[0]], stored[mismatched[0]])
 
 
 def stored_extra(state: State, current: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -153,12 +152,11 @@ def stored_extra(state: State, current: Mapping[str, Any] | None = None) -> dict
     _, live = pack(dict(current), "", objects=True, skipped=[])
     if len(live) == len(tensors):
         tensors = [tensor.to(like.device) for tensor, like in zip(tensors, live, strict=True)]
-    extra: dict[str, Any] = unpack(str(state.counters[EXTRA]), tensors, current)
-    return extra
+    return dict(unpack(str(state.counters[EXTRA]), tensors, current))
 
 
 def _memory(tensor: Tensor) -> object:
-    """Identify the entries that a tensor views; `state_dict()` returns detached tensors."""
+    """Return a key for the memory that a tensor views, since `state_dict()` detaches tensors."""
     if is_lazy(tensor) or tensor.layout != torch.strided:
         return id(tensor)
     local = local_part(tensor)
@@ -166,6 +164,7 @@ def _memory(tensor: Tensor) -> object:
 
 
 def _persistent(module: nn.Module) -> set[str]:
+    """Return the checkpoint names ("buffer.NAME") of the module's persistent buffers."""
     return {
         f"buffer.{plain_name(f'{path}.{name}'.removeprefix('.'))}"
         for path, part in module.named_modules()
@@ -175,6 +174,7 @@ def _persistent(module: nn.Module) -> set[str]:
 
 
 def _with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
+    """Return the submodules that override `get_extra_state`, by their `state_dict()` key."""
     return {
         f"{path}._extra_state": part
         for path, part in module.named_modules()
@@ -183,12 +183,14 @@ def _with_extra_state(module: nn.Module) -> dict[str, nn.Module]:
 
 
 def _extra_entries(module: nn.Module, contents: _Contents) -> dict[str, Any]:
+    """Return the module's `state_dict()` entries that are neither parameters nor buffers."""
     if contents.is_fsdp1:
         return {name: part.get_extra_state() for name, part in _with_extra_state(module).items()}
     return {plain_name(k): v for k, v in contents.entries.items() if k not in contents.aliases}
 
 
 def _add_extra(state: State, extra: dict[str, Any]) -> None:
+    """Serialize the extra entries into `state`, and record the first one that is unsupported."""
     if not extra:
         return
     skipped: list[UsageError] = []
@@ -199,10 +201,15 @@ def _add_extra(state: State, extra: dict[str, Any]) -> None:
 
 
 def _stored_tensors(module: nn.Module, state: State) -> dict[str, Placed]:
-    """Select parameters and buffers. Release 0.2.0 kept DDP's prefix below torch.compile."""
-    stored = {n: one for n, one in state.tensors.items() if n.startswith(("param.", "buffer."))}
+    """Return the parameters and buffers of a saved state, without DDP's "module." prefix.
+
+    Release 0.2.0 kept that prefix if DDP was inside `torch.compile`.
+    """
+    stored = {
+        n: placed for n, placed in state.tensors.items() if n.startswith(("param.", "buffer."))
+    }
     if not hasattr(module, "module") and all(n.split(".")[1] == "module" for n in stored):
-        return {name.replace(".module.", ".", 1): one for name, one in stored.items()}
+        return {name.replace(".module.", ".", 1): placed for name, placed in stored.items()}
     return stored
 
 
@@ -221,6 +228,7 @@ def _create_late_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> Non
 def _require_same_names(
     module: nn.Module, live: Mapping[str, Tensor], stored: Mapping[str, Placed]
 ) -> None:
+    """Raise `ConfigError` if the saved tensors' names differ from the module's."""
     # Release 0.2.0 did not save the buffers inside activation checkpointing's wrapper.
     optional = {
         f"buffer.{plain_name(n)}" for n, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in n
@@ -257,10 +265,10 @@ def _load_entries(
     live: Mapping[str, Tensor],
     resized: Mapping[str, Placed],
 ) -> None:
+    """Call the module's `load_state_dict`, and turn a shape mismatch into a `ConfigError`."""
     # Not strict: a `state_dict()` that leaves out frozen parameters would fail its own load.
-    options: dict[str, Any] = {"strict": False}
-    if "strict" not in inspect.signature(module.load_state_dict).parameters:
-        options = {}
+    takes_strict = "strict" in inspect.signature(module.load_state_dict).parameters
+    options: dict[str, Any] = {"strict": False} if takes_strict else {}
     try:
         module.load_state_dict(entries, **options)
     except RuntimeError as error:
@@ -278,4 +286,5 @@ def _other_shape(name: str, live: Tensor, stored: Placed) -> ConfigError:
 
 
 def _storable(tensor: Tensor) -> Tensor:
+    """View complex128 as pairs of float64, which safetensors can store; keep other dtypes."""
     return torch.view_as_real(tensor) if tensor.dtype == torch.complex128 else tensor

@@ -1,4 +1,4 @@
-"""A pretrained model that the configuration names: `kind = "module:Class.from_pretrained"`."""
+"""Loads a pretrained model, as from Hugging Face: `kind = "module:Class.from_pretrained"`."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
 
 
-def load_pretrained(table: CustomModel) -> Any:
-    """Call the method `from_pretrained` with the table's `args`. Local.
+def load_pretrained(config: CustomModel) -> Any:
+    """Call the configured `from_pretrained` method with `[model.args]` and return the model. Local.
 
     Raises:
-        ConfigError: the method is missing, or the arguments do not fit.
-        DataError: the model's files are neither on this node nor within its reach.
+        ConfigError: The method is missing or rejects the arguments.
+        DataError: The model's files are not on this node and cannot be downloaded.
     """
-    load = load_function("model", table.kind, **table.args)
+    load = load_function("model", config.kind, **config.args)
     try:
-        return load(**table.args)
+        return load(**config.args)
     except OSError as error:
         raise DataError(
-            f'model.kind = "{table.kind}" cannot load the model: {error}\n{OFFLINE_ADVICE}'
+            f'model.kind = "{config.kind}" cannot load the model: {error}\n{OFFLINE_ADVICE}'
         ) from error
     except (TypeError, ValueError) as error:
-        raise ConfigError(f'model.kind = "{table.kind}" refuses [model.args]: {error}') from error
+        raise ConfigError(f'model.kind = "{config.kind}" refuses [model.args]: {error}') from error
 
 
 def prepare_pretrained(module: nn.Module, spec: Spec) -> None:
@@ -50,6 +50,7 @@ def prepare_pretrained(module: nn.Module, spec: Spec) -> None:
 
 
 def _require_fit(model: Any, spec: Spec) -> None:
+    """Check the model's vocabulary size, context length and causality against the data."""
     n_embeddings = model.get_input_embeddings().weight.shape[0]
     if spec.n_outputs > n_embeddings:
         raise ConfigError(

@@ -18,6 +18,7 @@ normalisation (630 against 540 images/s) and an equal one with group normalisati
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import torch.nn.functional as F
@@ -33,11 +34,11 @@ if TYPE_CHECKING:
 _GROUPS = 8
 
 
-def make_resnet20(table: Resnet20, spec: Spec) -> nn.Module:
-    """The module for `spec`: (B, channels, height, width) -> (B, n_outputs). Local.
+def make_resnet20(config: Resnet20, spec: Spec) -> nn.Module:
+    """Build ResNet-20, which maps (B, channels, height, width) to (B, n_outputs). Local.
 
     Raises:
-        ConfigError: the images are too small.
+        ConfigError: The images are smaller than 8x8 pixels.
     """
     channels, height, width = spec.input_shape
     if min(height, width) < 8:
@@ -45,7 +46,7 @@ def make_resnet20(table: Resnet20, spec: Spec) -> nn.Module:
             f'model.kind = "resnet20" needs images of at least 8x8 pixels; these have '
             f'{height}x{width}. Take model.kind = "cnn" or "mlp".'
         )
-    return _ResNet(channels, spec.n_outputs, table.norm)
+    return _ResNet(channels, spec.n_outputs, config.norm)
 
 
 def _norm(kind: str, channels: int) -> nn.Module:
@@ -53,6 +54,8 @@ def _norm(kind: str, channels: int) -> nn.Module:
 
 
 class _Block(nn.Module):
+    """Residual block of two 3x3 convolutions with a parameter-free shortcut (option A)."""
+
     def __init__(self, channels_in: int, channels_out: int, norm: str) -> None:
         super().__init__()
         self.stride = 1 if channels_in == channels_out else 2
@@ -70,18 +73,15 @@ class _Block(nn.Module):
 
 
 class _ResNet(nn.Module):
+    """ResNet-20: a stem convolution, nine residual blocks, average pooling and a linear head."""
+
     def __init__(self, channels: int, n_outputs: int, norm: str) -> None:
         super().__init__()
         self.layout = ChannelsLast()
         self.conv = nn.Conv2d(channels, 16, 3, 1, 1, bias=False)
         self.norm = _norm(norm, 16)
         widths = [16, 16, 16, 16, 32, 32, 32, 64, 64, 64]
-        self.blocks = nn.Sequential(
-            *(
-                _Block(before, after, norm)
-                for before, after in zip(widths, widths[1:], strict=False)
-            )
-        )
+        self.blocks = nn.Sequential(*(_Block(*pair, norm) for pair in pairwise(widths)))
         self.head = nn.Linear(64, n_outputs)
         for module in self.modules():
             if isinstance(module, nn.Conv2d):

@@ -29,36 +29,38 @@ _MAPPINGS: dict[str, type] = {"Counter": Counter, "OrderedDict": OrderedDict, "d
 
 def pack(
     value: Any,
-    what: str,
+    label: str,
     *,
     spread: bool = False,
     objects: bool = False,
     skipped: list[UsageError] | None = None,
 ) -> tuple[str, list[Tensor]]:
-    """Return JSON text and the tensors that it refers to, in order. Local; nothing is copied.
+    """Split a nested value into JSON text and the list of tensors that the text refers to. Local.
+
+    The tensors are not copied.
 
     Args:
-        value: None, booleans, numbers, text, bytes, tensors, NumPy values, and lists, tuples, sets
-            and dictionaries of these.
-        what: Names the value in error messages.
-        spread: Keep DTensors whole; otherwise each is replaced by this rank's shard.
-        objects: Also take what `stateful.state_of` knows. Functions, optimizers and process groups
-            are then skipped, and keep their present value at a restore.
-        skipped: If given, collects the errors for other values, which are skipped in the same way.
+        value: None, booleans, numbers, strings, bytes, tensors, NumPy values, and lists, tuples,
+            sets and dictionaries of these.
+        label: Names the value in error messages.
+        keep_dtensors: Return DTensors as they are; otherwise each is replaced by its local shard.
+        objects: Also accept the objects that `get_object_state` supports. Functions, optimizers and
+            process groups are then skipped, and keep their current value on restore.
+        skipped: If given, collects the errors for unsupported values, which are skipped likewise.
 
     Raises:
-        UsageError: The value holds something else; the message says where.
+        UsageError: The value contains something else; the message says where.
     """
     packer = _Packer(objects, skipped)
-    text = json.dumps(packer.pack(value, what))
+    text = json.dumps(packer.pack(value, label))
     return text, packer.tensors if spread else [local_part(t) for t in packer.tensors]
 
 
 def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
-    """Rebuild a packed value. Local.
+    """Rebuild a nested value from the JSON text and the tensors of `serialize`. Local.
 
     Args:
-        text: As `pack` returned it.
+        text: The JSON text.
         tensors: The tensors that it refers to.
         current: The value as it is now, which supplies the objects and functions.
 
@@ -67,7 +69,7 @@ def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
     """
     deferred: list[_Deferred] = []
 
-    def made(packed: dict[str, Any]) -> Any:
+    def decode(packed: dict[str, Any]) -> Any:
         """Convert {type: content}, whose content has been converted already."""
         ((kind, content),) = packed.items()
         if kind in ("object", "skipped"):
@@ -92,50 +94,50 @@ def unpack(text: str, tensors: list[Tensor], current: Any = None) -> Any:
             return deque(*content)
         return _SEQUENCES[kind](content) if kind in _SEQUENCES else _MAPPINGS[kind](dict(content))
 
-    value = json.loads(text, object_hook=made)
+    value = json.loads(text, object_hook=decode)
     return _resolved(value, current) if deferred and current is not None else value
 
 
 def count_objects(text: str) -> int:
-    """Return how many objects a packed text holds, for which `unpack` needs `current`. Local."""
+    """Return the number of objects in serialized text; restoring them needs `current`. Local."""
     return text.count('{"object": ')  # quotes inside strings are escaped
 
 
 def spread_shapes(text: str) -> dict[int, tuple[int, ...]]:
-    """Return the full shapes of the DTensors in a packed text, by their index. Local."""
-    found: dict[int, tuple[int, ...]] = {}
+    """Return the full shapes of the DTensors in serialized text, by tensor index. Local."""
+    shapes: dict[int, tuple[int, ...]] = {}
 
-    def note(packed: dict[str, Any]) -> dict[str, Any]:
+    def collect(packed: dict[str, Any]) -> dict[str, Any]:
         if packed.keys() == {"spread"}:
-            found[packed["spread"][0]] = tuple(packed["spread"][1])
+            shapes[packed["spread"][0]] = tuple(packed["spread"][1])
         return packed
 
-    json.loads(text, object_hook=note)
-    return found
+    json.loads(text, object_hook=collect)
+    return shapes
 
 
 @dataclass(eq=False)
 class _Deferred:
-    """Stands for an object until `_resolved` finds it in the current value."""
+    """Holds an object's saved state until `_restore_objects` finds the live object."""
 
     kind: str
     content: Any
 
 
 def _resolved(value: Any, current: Any) -> Any:
-    """Replace each `_Deferred` by the object at the same place in `current`, restored."""
+    """Replace each placeholder by the object at the same position in `current`, restored."""
     if isinstance(value, _Deferred):
         if value.kind == "skipped":
             return current
         from hpctrain.models import stateful_objects
 
         name, state = value.content
-        if (now := stateful_objects.state_of(current)) is None:
+        if (live_state := stateful_objects.state_of(current)) is None:
             raise ValueError(
                 f"the checkpoint holds the state of a {name}, where the script has a "
                 f"{type(current).__name__}. Create that object before hpctrain restores it"
             )
-        return stateful_objects.restored(current, _resolved(state, now))
+        return stateful_objects.restored(current, _resolved(state, live_state))
     if isinstance(value, dict):
         known = current if isinstance(current, Mapping) else {}
         for key, entry in value.items():
@@ -148,21 +150,22 @@ def _resolved(value: Any, current: Any) -> Any:
 
 @dataclass
 class _Packer:
-    """Plain JSON values stay as they are; every other value becomes {type: content}."""
+    """Encodes a nested value as JSON, with non-scalars as {type: content}, and collects tensors."""
 
     objects: bool
     skipped: list[UsageError] | None
     tensors: list[Tensor] = field(default_factory=list)
     _enclosing: set[int] = field(default_factory=set)
 
-    def pack(self, value: Any, what: str) -> Any:
+    def pack(self, value: Any, label: str) -> Any:
+        """Return the JSON form of a value, and append its tensors to `tensors`."""
         if type(value) in _PLAIN:
             return value
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
             return self._tensor(value.detach())
         if isinstance(value, Tensor) and value.is_sparse:  # not coalesced: that would round
             parts = [*torch_compat.sparse_parts(value), value.shape, value.is_coalesced()]
-            return {"sparse": self.pack(parts, what)}
+            return {"sparse": self.pack(parts, label)}
         if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
             self.tensors.append(torch.from_numpy(np.require(value, requirements=["C", "W"])))
             return {"array": len(self.tensors) - 1}
@@ -175,32 +178,32 @@ class _Packer:
         if isinstance(value, torch.Size):
             return {"Size": list(value)}
         if isinstance(value, deque) and value.maxlen is not None:
-            return {"bounded": [self.pack(list(value), what), value.maxlen]}
+            return {"bounded": [self.pack(list(value), label), value.maxlen]}
         for name, kind in _SEQUENCES.items():
             if type(value) is kind:
                 entries: list[Any] = list(cast("Iterable[Any]", value))
                 if all(type(entry) in _PLAIN for entry in entries):
                     return {name: entries}
-                return {name: [self.pack(e, f"{what}[{at}]") for at, e in enumerate(entries)]}
+                return {name: [self.pack(e, f"{label}[{at}]") for at, e in enumerate(entries)]}
         if isinstance(value, Mapping):
             name = next((n for n, kind in _MAPPINGS.items() if isinstance(value, kind)), "dict")
             items = [
-                [self.pack(key, f"a key of {what}"), self.pack(part, f"{what}[{key!r}]")]
+                [self.pack(key, f"a key of {label}"), self.pack(part, f"{label}[{key!r}]")]
                 for key, part in value.items()
             ]
             return {name: items}
-        return self._other(value, what)
+        return self._other(value, label)
 
     def _tensor(self, value: Tensor) -> dict[str, Any]:
         if is_spread(value):
             self.tensors.append(value)
             return {"spread": [len(self.tensors) - 1, list(value.shape)]}
-        self.tensors.append(
-            torch.view_as_real(value.resolve_conj()) if value.is_complex() else value
-        )
-        return {"complex" if value.is_complex() else "tensor": len(self.tensors) - 1}
+        is_complex = value.is_complex()
+        self.tensors.append(torch.view_as_real(value.resolve_conj()) if is_complex else value)
+        return {"complex" if is_complex else "tensor": len(self.tensors) - 1}
 
-    def _other(self, value: Any, what: str) -> dict[str, Any]:
+    def _other(self, value: Any, label: str) -> dict[str, Any]:
+        """Encode an arbitrary object by its state, skip it, or raise `UsageError`."""
         if self.objects:
             from hpctrain.models import stateful_objects
 
@@ -208,12 +211,12 @@ class _Packer:
                 return {"skipped": None}
             if (state := stateful_objects.state_of(value)) is not None:
                 self._enclosing.add(id(value))
-                content = [type(value).__name__, self.pack(state, what)]
+                content = [type(value).__name__, self.pack(state, label)]
                 self._enclosing.remove(id(value))
                 return {"object": {"list": content}}
         error = UsageError(
-            f"{what} is a {type(value).__module__}.{type(value).__qualname__}; only numbers, text, "
-            "tensors, and lists and dictionaries of these are kept or sent. Let state_dict() give "
+            f"{label} is a {type(value).__module__}.{type(value).__qualname__}; only numbers, text, "
+            "tensors, and lists and dictionaries of these are supported. Let state_dict() give "
             "its tensors and numbers in its place, and let load_state_dict() rebuild it from them"
         )
         if self.skipped is None:

@@ -1,4 +1,4 @@
-"""Reads and restores the state of objects: by `state_dict()`, or of a few kinds that lack one."""
+"""Gets and sets the state of arbitrary objects: by `state_dict()`, or for RNGs and dataclasses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _DDP_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks."
 
 
 def is_reference(value: Any) -> bool:
-    """Return whether a value in a `state_dict()` is part of the script, not its state. Local."""
+    """Return True for `state_dict()` values that are not state, and so are not saved. Local.
+
+    These are functions, optimizers, process groups, dtypes and devices.
+    """
     if isinstance(value, (torch.optim.Optimizer, *_SETTINGS)):
         return True
     if dist.is_available() and isinstance(value, dist.ProcessGroup):
@@ -53,7 +56,10 @@ def state_of(value: Any) -> Any:
 
 
 def restored(value: Any, state: Any) -> Any:
-    """Restore what `state_of` gave, in place where the object is mutable, and return it. Local."""
+    """Load a state from `get_object_state` into an object and return the object. Local.
+
+    Immutable objects, such as named tuples and enumerations, are replaced by new ones.
+    """
     if hasattr(value, "load_state_dict"):
         value.load_state_dict(state)
     elif isinstance(value, torch.Generator):
@@ -82,7 +88,7 @@ def attributes_of(value: Any) -> dict[str, Any]:
 
 
 def _with_lists(state: Any) -> Any:
-    """NumPy's generators hold arrays of unsigned integers, which torch barely supports."""
+    """Convert the arrays in a NumPy RNG state to lists; torch barely supports unsigned ints."""
     if isinstance(state, dict):
         return {name: _with_lists(value) for name, value in state.items()}
     return state.tolist() if isinstance(state, np.ndarray) else state

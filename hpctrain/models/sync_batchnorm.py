@@ -1,11 +1,11 @@
-"""Batch normalisation over the samples of all ranks.
+"""Synchronized batch normalization over the samples of all ranks, on CPUs and GPUs.
 
     mean_C, var_C <- over the batches of all ranks, weighted by their numbers of samples
 
-One sum over ranks per layer and direction, of 2 C + 1 numbers. The gradient goes through it, so a
-step is that of one process with the whole batch, also where ranks have unequal parts of it. torch's
-own SyncBatchNorm does the same on GPUs only, through torch.distributed. Every rank must run the
-same layers in the same order.
+Each layer does one all-reduce of 2 C + 1 numbers in the forward and in the backward pass. The
+gradient flows through it, so a step equals that of a single process with the full batch, even if
+the ranks' batch sizes differ. Torch's SyncBatchNorm does the same on GPUs only, through
+torch.distributed. Every rank must run the same layers in the same order.
 """
 
 from __future__ import annotations
@@ -23,57 +23,64 @@ from hpctrain.transport.pinned_memory import host_copy
 
 
 class Weights(Protocol):
-    """How much a rank counts in the mean over ranks that makes the gradient."""
+    """Protocol for the weight of this rank's loss in the gradient mean over all ranks."""
 
     factor: float
-    """Of this rank's loss; 0 where its samples only keep it in step."""
+    """The weight of this rank's loss; 0 if its batch is only padding."""
 
     @property
     def pending(self) -> float:
-        """By how much this rank's gradients are still to be multiplied in a backward pass."""
+        """The factor by which this rank's gradients will still be multiplied during backward."""
 
 
 def sync_batch_norms(module: nn.Module, comm: Communicator, weights: Weights) -> Callable[[], None]:
-    """Let every batch normalisation in `module` see the samples of all ranks. Local.
+    """Make every batch normalization layer of `module` use all ranks' samples, in place. Local.
 
-    Names and buffers stay what they are. Returns what ends it again.
+    Parameter names and buffers are unchanged.
+
+    Returns:
+        A function that restores the layers' original classes.
     """
     changed: list[tuple[nn.Module, type]] = []
     for layer in module.modules():
         if isinstance(layer, torch_compat.BatchNormBase) and not isinstance(layer, _Synced):
-            own = type(layer)
-            changed.append((layer, own))
-            layer.__class__ = type(own.__name__, (_Synced, own), {"comm": comm, "weights": weights})
+            original = type(layer)
+            changed.append((layer, original))
+            layer.__class__ = type(
+                original.__name__, (_Synced, original), {"comm": comm, "weights": weights}
+            )
 
     def undo() -> None:
-        for layer, own in changed:
-            layer.__class__ = own
+        for layer, original in changed:
+            layer.__class__ = original
 
     return undo
 
 
 class _Synced(torch_compat.BatchNormBase):
-    """In front of a layer's own class."""
+    """Mixin that replaces a batch normalization layer's statistics by those of all ranks."""
 
     comm: ClassVar[Communicator]
     weights: ClassVar[Weights]
 
     def forward(self, input: Tensor) -> Tensor:  # noqa: A002
-        """(B, C, ...) -> the same shape. Collective while it trains.
+        """Normalize (B, C, ...) with the statistics of all ranks. Collective in training mode.
 
         Raises:
-            UsageError: on all ranks; there is a single value over all of them, as with torch alone.
+            UsageError: On all ranks, if they have only one value per channel in total.
         """
         if not self.training:
             return super().forward(input)
         self._check_input_dim(input)
         inputs = input.float() if input.dtype in (torch.float16, torch.bfloat16) else input
-        around = [axis for axis in range(inputs.dim()) if axis != 1]
+        axes = [axis for axis in range(inputs.dim()) if axis != 1]
         count = inputs.numel() / inputs.shape[1] if self.weights.factor else 0.0
-        var_C, mean_C = torch.var_mean(inputs, around, correction=0)
+        var_C, mean_C = torch.var_mean(inputs, axes, correction=0)
         mean_C, var_C = mean_C.double(), var_C.double()
-        told = torch.cat([mean_C.new_tensor([count]), count * mean_C, count * (var_C + mean_C**2)])
-        total: Tensor = SummedOverRanks.apply(told, self.comm, self.weights, _require_company)
+        moments = torch.cat(
+            [mean_C.new_tensor([count]), count * mean_C, count * (var_C + mean_C**2)]
+        )
+        total: Tensor = SummedOverRanks.apply(moments, self.comm, self.weights, _require_company)
         n = total[0].detach()
         sum_C, squares_C = total[1:].chunk(2)
         mean_C = sum_C / n
@@ -89,14 +96,14 @@ class _Synced(torch_compat.BatchNormBase):
         return out.to(input.dtype)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Copies, and what `torch.save` writes, are of the layer's own class. Local."""
-        reduced: Any = super().__reduce_ex__(1)  # later protocols ask for the made class
-        make, (made, *more), *state = reduced
-        return make, (made.__bases__[1], *more), *state
+        """Copy and pickle the layer as an instance of its original class. Local."""
+        reduced: Any = super().__reduce_ex__(1)  # later protocols would need the dynamic class
+        make, (dynamic_class, *args), *state = reduced
+        return make, (dynamic_class.__bases__[1], *args), *state
 
     @torch.no_grad()
     def _track(self, n: Tensor, mean_C: Tensor, var_C: Tensor) -> None:
-        """As torch: the running variance is the unbiased one."""
+        """Update the running mean and the unbiased running variance, as torch does."""
         if not self.track_running_stats or self.running_mean is None or self.running_var is None:
             return
         assert self.num_batches_tracked is not None
@@ -110,6 +117,7 @@ class _Synced(torch_compat.BatchNormBase):
 
 
 def _require_company(total: Tensor) -> None:
+    """Raise `UsageError` if the all-reduced sample count of a batch normalization is 1."""
     if total[0] == 1:
         raise UsageError(
             "batch normalisation got a single sample over all ranks and has nothing to "
@@ -118,10 +126,10 @@ def _require_company(total: Tensor) -> None:
 
 
 class SummedOverRanks(torch.autograd.Function):
-    """The sum over ranks; the gradient is summed too, each rank's with its weight.
+    """Differentiable all-reduce (sum); its backward pass sums the ranks' weighted gradients.
 
-    What comes out is multiplied by this rank's own weight later, as all its gradients are. `check`
-    sees the sum on the host, which waits for a GPU once each way.
+    The resulting gradient is divided by this rank's weight, because all gradients are multiplied by
+    it later. `check` receives the sum on the host. On a GPU, each direction costs one host sync.
     """
 
     @staticmethod
@@ -140,6 +148,6 @@ class SummedOverRanks(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
-        own = ctx.weights.pending
-        total = SummedOverRanks.apply(gradients[0].contiguous() * own, ctx.comm, ctx.weights)
-        return total / (own or 1.0), None, None, None
+        scale = ctx.weights.pending
+        total = SummedOverRanks.apply(gradients[0].contiguous() * scale, ctx.comm, ctx.weights)
+        return total / (scale or 1.0), None, None, None

@@ -1,8 +1,8 @@
-"""Norms and inner products of vectors as long as a model. Local; nothing waits for a GPU.
+"""Accurate norms and inner products of model-sized vectors. Local, and without a host sync.
 
-On a CPU torch adds squares one after the other in the vector's own format, and small ones get lost
-beside the sum: of 124 million normal entries in float32 the squared norm is 3 % too small, of 500
-million 17 %. So blocks are taken by themselves, and added up in float64. A GPU adds in a tree.
+On a CPU, torch sums squares sequentially in the vector's dtype, so small terms are lost: for 124
+million normally distributed float32 elements the squared norm is 3 % too small, and for 500 million
+17 %. So blocks are reduced separately and combined in float64. A GPU sums in a tree anyway.
 """
 
 from __future__ import annotations
@@ -13,31 +13,34 @@ import torch
 from torch import Tensor
 
 _BLOCK = 1 << 20
-"""Entries on a CPU: the sum of their squares is off by 2e-5."""
+"""Elements per block on a CPU; the sum of their squares has a relative error of 2e-5."""
 _BLOCK_ON_GPU = 1 << 30
-"""cuBLAS counts entries in 32 bits."""
+"""Elements per block on a GPU, because cuBLAS uses 32-bit lengths."""
 
 
 def norm(vector_N: Tensor) -> Tensor:
-    """() float64: the Euclidean norm."""
+    """Return the Euclidean norm of a vector as a float64 scalar tensor."""
     vector_N, block = vector_N.detach(), _block(vector_N)
-    whole = len(vector_N) // block * block
-    norms = [torch.linalg.vector_norm(vector_N[whole:])]
-    if whole:  # as rows, in one call that threads share
-        norms[:0] = torch.linalg.vector_norm(vector_N[:whole].view(-1, block), dim=1)
+    n_full = len(vector_N) // block * block
+    norms = [torch.linalg.vector_norm(vector_N[n_full:])]
+    if n_full:  # one multi-threaded call over all full blocks
+        norms[:0] = torch.linalg.vector_norm(vector_N[:n_full].view(-1, block), dim=1)
     return _joined(norms)
 
 
-def distance(one_N: Tensor, other_N: Tensor) -> Tensor:
-    """() float64: the norm of the difference; a CPU never holds all of that."""
-    pairs = zip(_blocks(one_N), _blocks(other_N), strict=True)
-    return _joined([torch.dist(one, other) for one, other in pairs])
+def distance(a_N: Tensor, b_N: Tensor) -> Tensor:
+    """Return the Euclidean distance of two vectors as a float64 scalar tensor.
+
+    On a CPU the full difference vector is never materialized.
+    """
+    pairs = zip(_blocks(a_N), _blocks(b_N), strict=True)
+    return _joined([torch.dist(a, b) for a, b in pairs])
 
 
-def dot(one_N: Tensor, other_N: Tensor) -> Tensor:
-    """() float64: the inner product."""
-    pairs = zip(_blocks(one_N), _blocks(other_N), strict=True)
-    return torch.stack([torch.dot(one, other) for one, other in pairs]).sum(dtype=torch.float64)
+def dot(a_N: Tensor, b_N: Tensor) -> Tensor:
+    """Return the inner product of two vectors as a float64 scalar tensor."""
+    pairs = zip(_blocks(a_N), _blocks(b_N), strict=True)
+    return torch.stack([torch.dot(a, b) for a, b in pairs]).sum(dtype=torch.float64)
 
 
 def _block(vector_N: Tensor) -> int:
@@ -49,6 +52,6 @@ def _blocks(vector_N: Tensor) -> Sequence[Tensor]:
 
 
 def _joined(norms: Sequence[Tensor]) -> Tensor:
-    """() float64: the norm of a vector whose blocks have these."""
-    found: Tensor = torch.linalg.vector_norm(torch.stack(list(norms)), dtype=torch.float64)
-    return found
+    """Combine the norms of a vector's blocks into its norm, a float64 scalar tensor."""
+    total: Tensor = torch.linalg.vector_norm(torch.stack(list(norms)), dtype=torch.float64)
+    return total

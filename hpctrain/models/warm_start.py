@@ -1,4 +1,4 @@
-"""A model that starts from weights of an earlier training."""
+"""Warm start: initializes a model from a file with the weights of an earlier training."""
 
 from __future__ import annotations
 
@@ -16,44 +16,45 @@ _SHOWN = 3
 
 
 def start_from(module: nn.Module, path: Path) -> str:
-    """Copy what fits of a file of weights into a module. Local.
+    """Copy the tensors of a weights file that match by name and shape into a module. Local.
 
-    A tensor fits that has the same name and shape. Names may begin with "module.", as DDP writes
-    them, and hold "_orig_mod.", as torch.compile does. Nothing that runs code is read.
+    Names may have DDP's prefix "module." and `torch.compile`'s "_orig_mod.". No code from the file
+    is executed.
 
     Args:
-        module: Its tensors are overwritten.
-        path: Safetensors, or what `torch.save(module.state_dict())` wrote.
+        module: The model whose tensors are overwritten.
+        path: A safetensors file, or one written by `torch.save(module.state_dict(), path)`.
 
     Returns:
-        For people: what was taken, what was not there, and what is left over.
+        A human-readable summary of the loaded, missing and unused tensors.
 
     Raises:
-        DataError: the file is missing or no such file.
-        ConfigError: nothing in it fits.
+        DataError: The file is missing, damaged, or holds more than weights.
+        ConfigError: None of its tensors matches.
     """
-    own = plain_state(module)
+    state = plain_state(module)
     plain = {plain_name(name): value for name, value in _read(path).items()}
-    given = {n if n in own else n.removeprefix("module."): value for n, value in plain.items()}
-    taken = {n for n, value in given.items() if n in own and own[n].shape == value.shape}
-    if not taken:
+    saved = {n if n in state else n.removeprefix("module."): value for n, value in plain.items()}
+    matched = {n for n, value in saved.items() if n in state and state[n].shape == value.shape}
+    if not matched:
         raise ConfigError(
-            f'model.start = "{path}": none of its tensors ({_some(given)}) has the name and shape '
-            f"of one of this model's ({_some(own)})"
+            f'model.start = "{path}": none of its tensors ({_some(saved)}) has the name and shape '
+            f"of one of this model's ({_some(state)})"
         )
     with torch.no_grad():
-        for name in taken:
-            own[name].copy_(given[name])
-    text = f"the model starts from {path}: {len(taken)} of {len(own)} tensors"
-    filled = {own[name].data_ptr() for name in taken}  # a tied tensor needs one of its names
-    if missing := [name for name, value in own.items() if value.data_ptr() not in filled]:
+        for name in matched:
+            state[name].copy_(saved[name])
+    text = f"the model starts from {path}: {len(matched)} of {len(state)} tensors"
+    filled = {state[name].data_ptr() for name in matched}  # a tied tensor needs one of its names
+    if missing := [name for name, value in state.items() if value.data_ptr() not in filled]:
         text += f"; new: {_some(missing)}"
-    if surplus := [name for name in given if name not in taken]:
+    if surplus := [name for name in saved if name not in matched]:
         text += f"; not used: {_some(surplus)}"
     return text
 
 
 def _read(path: Path) -> dict[str, Tensor]:
+    """Load a safetensors or `torch.save` file on the CPU, without executing any code from it."""
     if not path.is_file():
         raise DataError(f'model.start = "{path}": there is no such file')
     try:
@@ -61,25 +62,26 @@ def _read(path: Path) -> dict[str, Tensor]:
             from safetensors.torch import load_file
 
             return load_file(path)
-        found = torch.load(path, map_location="cpu", weights_only=True)
+        weights = torch.load(path, map_location="cpu", weights_only=True)
     except Exception as error:
-        why = str(error)
+        reason = str(error)
         if path.suffix != ".safetensors" and not isinstance(error, OSError):
-            # torch's own words recommend to run what the file holds.
-            why = (
+            # Torch's own message recommends weights_only=False, which would run the file's code.
+            reason = (
                 "it is damaged, or holds more than weights; write them alone, with "
                 "torch.save(model.state_dict(), FILE)"
             )
-        raise DataError(f'model.start = "{path}" cannot be read: {why}') from error
-    if not isinstance(found, dict) or not all(isinstance(v, Tensor) for v in found.values()):
+        raise DataError(f'model.start = "{path}" cannot be read: {reason}') from error
+    if not isinstance(weights, dict) or not all(isinstance(v, Tensor) for v in weights.values()):
         raise DataError(
             f'model.start = "{path}" holds more than the weights; write them alone, with '
             "torch.save(model.state_dict(), FILE)"
         )
-    return found
+    return weights
 
 
 def _some(names: Iterable[str]) -> str:
+    """Join the first few names with commas, and say how many more there are."""
     listed = list(names)
     rest = len(listed) - _SHOWN
     return ", ".join(listed[:_SHOWN]) + (f" and {rest} more" if rest > 0 else "")

@@ -1,12 +1,12 @@
-"""Gradients that can be differentiated again, after `loss.backward(create_graph=True)`.
+"""Second derivatives of averaged gradients, after `loss.backward(create_graph=True)`.
 
-Every rank keeps the graph of its own gradient g_r, already with its weight. The derivative of the
-mean gradient in a direction v is the mean of the ranks' ones:
+Every rank keeps the graph of its local, already weighted gradient g_r. The derivative of the mean
+gradient in a direction v is the mean of the ranks' derivatives:
 
     d(v . 1/n sum_r g_r)/dx = 1/n sum_r d(v . g_r)/dx
 
-So all ranks get what one process gets of the whole batch: products with the Hessian, for optimizers
-such as AdaHessian, and penalties on the gradient.
+So all ranks get what a single process gets from the full batch: Hessian-vector products, for
+optimizers such as AdaHessian, and gradient penalties.
 """
 
 from __future__ import annotations
@@ -25,44 +25,47 @@ from hpctrain.models.checksum import checksum
 from hpctrain.transport.communicator import Communicator
 
 
-def with_graph(own: dict[nn.Parameter, Tensor], gradient: Tensor) -> None:
-    """Local. Add a gradient to this rank's, in a hook of the node that adds it to `.grad`."""
+def with_graph(local_grads: dict[nn.Parameter, Tensor], gradient: Tensor) -> None:
+    """Add a gradient, with its graph, to its parameter's entry in `local_grads`. Local.
+
+    Must be called from a hook of the parameter's `AccumulateGrad` node.
+    """
     node = torch_compat.current_autograd_node()
-    before = own.get(node.variable)
-    own[node.variable] = gradient if before is None else before + gradient
+    before = local_grads.get(node.variable)
+    local_grads[node.variable] = gradient if before is None else before + gradient
 
 
 def differentiable(
-    own: Mapping[nn.Parameter, Tensor],
+    local_grads: Mapping[nn.Parameter, Tensor],
     parameters: Sequence[nn.Parameter],
     divisor: int,
     comm: Communicator,
-    meet: Callable[[], object],
+    rendezvous: Callable[[], object],
 ) -> None:
-    """Local. Let averaged gradients have a graph.
+    """Give the averaged `.grad` tensors a graph whose backward pass is an all-reduce. Local.
 
     Args:
-        own: This rank's gradients in all passes that were averaged together, with theirs.
-        parameters: Those that have a gradient; the same on all ranks.
-        divisor: Of the sum over ranks.
-        comm: The ranks.
-        meet: Called before a derivative, which is collective.
+        local_grads: This rank's gradients with their graphs, summed over the averaged passes.
+        parameters: The parameters that have a gradient; the same on all ranks.
+        divisor: The number by which the sum over ranks is divided.
+        comm: The communicator.
+        rendezvous: Called before each derivative, which is collective.
     """
 
-    def derive(directions: Sequence[Tensor | None]) -> list[Tensor]:
-        meet()
+    def averaged_hvp(directions: Sequence[Tensor | None]) -> list[Tensor]:
+        rendezvous()
         if not all_equal(comm, checksum(v for v in directions if v is not None)):
             raise UsageError(
                 "the ranks differentiate their gradients in different directions, which gives "
                 "no derivative of the mean: take rank 0's on all, v = sync.broadcast(v)"
             )
-        found = _derivatives([own.get(p) for p in parameters], parameters, directions)
-        total = summed(comm, torch.cat([one.flatten().cpu().double() for one in found]))
+        products = _derivatives([local_grads.get(p) for p in parameters], parameters, directions)
+        total = summed(comm, torch.cat([product.flatten().cpu().double() for product in products]))
         parts = total.div_(divisor).split([parameter.numel() for parameter in parameters])
         return [part.view_as(p).to(p) for part, p in zip(parts, parameters, strict=True)]
 
     with torch.enable_grad():
-        gradients = _Derivable.apply(derive, *parameters)
+        gradients = _Derivable.apply(averaged_hvp, *parameters)
     for parameter, gradient in zip(parameters, gradients, strict=True):
         parameter.grad = gradient
 
@@ -72,24 +75,23 @@ def _derivatives(
     parameters: Sequence[nn.Parameter],
     directions: Sequence[Tensor | None],
 ) -> list[Tensor]:
-    """Local. Of the sum of gradients times directions, by each parameter."""
+    """Differentiate sum(gradient . direction) by each parameter; zeros if it is unused. Local."""
     pairs = [
         (gradient, v)
         for gradient, v in zip(gradients, directions, strict=True)
         if gradient is not None and gradient.requires_grad and v is not None
     ]
-    found: Sequence[Tensor | None] = [None] * len(parameters)
+    hvps: Sequence[Tensor | None] = [None] * len(parameters)
     if pairs:
-        wanted, along = zip(*pairs, strict=True)
-        found = torch.autograd.grad(wanted, parameters, along, retain_graph=True, allow_unused=True)
-    return [
-        torch.zeros_like(p) if one is None else one
-        for one, p in zip(found, parameters, strict=True)
-    ]
+        outputs, vectors = zip(*pairs, strict=True)
+        hvps = torch.autograd.grad(
+            outputs, parameters, vectors, retain_graph=True, allow_unused=True
+        )
+    return [torch.zeros_like(p) if g is None else g for g, p in zip(hvps, parameters, strict=True)]
 
 
 class _Derivable(torch.autograd.Function):
-    """The parameters' `.grad`, in the same memory, as functions of the parameters."""
+    """Autograd function that returns the parameters' `.grad`, uncopied, as functions of them."""
 
     @staticmethod
     def forward(

@@ -1,12 +1,12 @@
-"""A model that torch's `fully_shard` spreads over some ranks, attached to those that lie across.
+"""Gradient averaging between nodes for a model that FSDP2 (`fully_shard`) shards within each node.
 
-    node 0   rank 0: part 0   rank 1: part 1        within a node: torch gathers parameters and
-    node 1   rank 2: part 0   rank 3: part 1        leaves each rank the mean of its part's gradient
-                     |                |
-               between nodes, part by part: the exchange
+    node 0   rank 0: shard 0   rank 1: shard 1    within a node: torch all-gathers parameters and
+    node 1   rank 2: shard 0   rank 3: shard 1    reduce-scatters gradients
+                     |                 |
+        between nodes, shard by shard: hpctrain's gradient exchange
 
-Every rank sends what it holds of the gradient, and so the nodes together send it once. It does that
-when the backward pass has ended: nothing hides behind it. Memory: two copies of the rank's part.
+Every rank sends its gradient shard, so each node sends the full gradient once. The exchange starts
+after the backward pass and does not overlap with it. Memory: two copies of the rank's shard.
 """
 
 from __future__ import annotations
@@ -34,111 +34,114 @@ from hpctrain.transport.communicator import Communicator
 
 @dataclass(frozen=True)
 class Spread:
-    """How a model lies over the ranks."""
+    """The two communicators of a sharded model: within one replica, and across the replicas."""
 
     inside: Communicator
-    """Those that hold it together with this one."""
+    """The ranks that hold one copy of the model together with this rank."""
     across: Communicator
-    """Those that hold the same part of it."""
+    """The ranks that hold the same shard as this rank."""
 
 
 def over_ranks(module: nn.Module, comm: Communicator) -> Spread:
-    """Collective. How a model lies over ranks, of which each may hold all of it.
+    """Split `comm` according to the model's FSDP2 mesh. Collective.
+
+    In an unsharded model every rank is a replica by itself.
 
     Raises:
-        UsageError: it is spread in a way that the exchange cannot take.
+        UsageError: The model is partly sharded, or its mesh is not 1-D and of equal size
+            everywhere.
     """
-    parts: list[Any] = list(filter(is_spread, module.parameters()))
-    if not parts:
+    sharded: list[Any] = list(filter(is_spread, module.parameters()))
+    if not sharded:
         return Spread(comm.split_by(range(comm.size)), comm)
-    if len(parts) < len(list(module.parameters())):
+    if len(sharded) < len(list(module.parameters())):
         raise UsageError(
-            "fully_shard has spread some of the model's parameters and not others; call it on the "
+            "fully_shard has sharded some of the model's parameters and not others; call it on the "
             "whole model too, without ignored_params"
         )
-    mesh = parts[0].device_mesh
-    if mesh.ndim != 1 or any(part.device_mesh != mesh for part in parts):
+    mesh = sharded[0].device_mesh
+    if mesh.ndim != 1 or any(param.device_mesh != mesh for param in sharded):
         raise UsageError(
-            "fully_shard spreads this model over a mesh of several dimensions; give it that of one "
-            "node, fully_shard(module, mesh=hpctrain.node_mesh()): hpctrain goes between the nodes"
+            "fully_shard shards this model over a mesh of several dimensions; use fully_shard("
+            "module, mesh=hpctrain.node_mesh()), and hpctrain synchronizes between the nodes"
         )
-    first = torch.tensor(comm.rank, device=parts[0].device)
+    first = torch.tensor(comm.rank, device=sharded[0].device)
     dist.all_reduce(first, dist.ReduceOp.MIN, mesh.get_group())
-    inside = comm.split(int(first), comm.rank)
-    found = comm.split(mesh.get_local_rank(), int(first))
-    assert inside is not None
-    assert found is not None
-    if found.size * inside.size != comm.size:
+    shard_comm = comm.split(int(first), comm.rank)
+    replica_comm = comm.split(mesh.get_local_rank(), int(first))
+    assert shard_comm is not None
+    assert replica_comm is not None
+    if replica_comm.size * shard_comm.size != comm.size:
         raise UsageError(
-            f"the ranks hold the model in groups of different sizes (this one in {inside.size} "
+            f"the ranks hold the model in groups of different sizes (this one in {shard_comm.size} "
             f"parts, of {comm.size} ranks); start as many ranks on every node"
         )
-    return Spread(inside, found)
+    return Spread(shard_comm, replica_comm)
 
 
 class LocalParts:
-    """What a rank holds of a spread model, as a module of its own. Local.
+    """A plain module that mirrors this rank's shards of an FSDP2 model. All methods are local.
 
-    Of a model that it holds as a whole that is the model, and no method has anything to do.
+    For an unsharded model the mirror is the model itself, and the methods do nothing.
 
     Attributes:
-        module: Its parameters are copies, its buffers the model's own.
-        held: These parameters, each with the part of the model that it stands for.
+        module: The mirror. Its parameters are copies of the shards; its buffers are the model's.
+        sharded_params: Maps each parameter of the mirror to the model's DTensor parameter.
     """
 
-    def __init__(self, whole: nn.Module) -> None:
+    def __init__(self, model: nn.Module) -> None:
         self.held: dict[nn.Parameter, Any] = {}
-        self.module = self._whole = whole
-        if not any(map(is_spread, whole.parameters())):
+        self.module = self._whole = model
+        if not any(map(is_spread, model.parameters())):
             return
         self.module = nn.Module()
-        for name, part in whole.named_parameters():
-            held = nn.Parameter(local_part(part).clone(), part.requires_grad)
-            _place(self.module, name).register_parameter(name.rpartition(".")[2], held)
-            self.held[held] = part
-        for name, layer in whole.named_modules():  # also those that the model assigns later
+        for name, sharded in model.named_parameters():
+            mirror = nn.Parameter(local_part(sharded).clone(), sharded.requires_grad)
+            _place(self.module, name).register_parameter(name.rpartition(".")[2], mirror)
+            self.held[mirror] = sharded
+        for name, layer in model.named_modules():  # includes buffers assigned later
             torch_compat.share_buffers(layer, _place(self.module, f"{name}.".lstrip(".")))
 
     @torch.no_grad()
     def refresh(self) -> None:
-        """Take over the model's parameters."""
-        for held, part in self.held.items():
-            held.copy_(part.to_local())
+        """Copy the model's parameter shards into the mirror module."""
+        for mirror, sharded in self.held.items():
+            mirror.copy_(sharded.to_local())
 
     @torch.no_grad()
     def write_back(self) -> None:
-        """Copy these parameters into the model's shards, and drop its gathered copies."""
+        """Copy the mirror's parameters into the model's shards, and reshard the model."""
         if self.held:
             reshard(self._whole)
-        for held, part in self.held.items():
-            part.to_local().copy_(held)
+        for mirror, sharded in self.held.items():
+            sharded.to_local().copy_(mirror)
 
     @torch.no_grad()
     def take_gradients(self) -> None:
-        """Every `.grad` becomes this rank's part of the model's."""
-        for held, part in self.held.items():
-            held.requires_grad_(part.requires_grad)  # the loop may freeze and unfreeze
-            held.grad = None if part.grad is None else part.grad.to_local()
+        """Point the mirror's `.grad` tensors at the local shards of the model's gradients."""
+        for mirror, sharded in self.held.items():
+            mirror.requires_grad_(sharded.requires_grad)  # the loop may freeze and unfreeze
+            mirror.grad = None if sharded.grad is None else sharded.grad.to_local()
 
     def give_gradients(self) -> None:
-        """The opposite."""
-        for held, part in self.held.items():
-            part.grad = None if held.grad is None else spread_like(part, held.grad)
+        """Set the model's gradients to the mirror's, wrapped as DTensors."""
+        for mirror, sharded in self.held.items():
+            sharded.grad = None if mirror.grad is None else spread_like(sharded, mirror.grad)
 
     def drop_gradients(self) -> None:
-        """The model has none, also while torch has put whole parameters into the parts' places."""
-        for part in self.held.values():
-            part.grad = None
+        """Set the sharded parameters' `.grad` to None, even while FSDP has the model unsharded."""
+        for sharded in self.held.values():
+            sharded.grad = None
 
 
 class ShardedModel(AttachedModel):
-    """Averages the gradients of a spread model over the ranks that hold the same part of it.
+    """Averages an FSDP2 model's gradients over the ranks that hold the same shard.
 
     Args:
-        module: The model.
-        spread: How it lies over the ranks.
-        passes: Of the ranks that hold the same part.
-        optimizer, config, scale: As of `AttachedModel`.
+        module: The sharded model.
+        layout: Its communicators.
+        coordinator: The backward coordinator of the ranks that hold the same shard.
+        optimizer, config, scale: See `GradientReducer`.
     """
 
     inside: Communicator
@@ -146,106 +149,103 @@ class ShardedModel(AttachedModel):
     def __init__(
         self,
         module: nn.Module,
-        spread: Spread,
-        passes: Passes,
+        layout: Spread,
+        coordinator: Passes,
         optimizer: torch.optim.Optimizer,
         config: ExchangeConfig,
         scale: Callable[[], float] | None = None,
     ) -> None:
-        self._passes = passes
         self._parts = LocalParts(module)
-        self.inside = spread.inside
-        super().__init__(
-            self._parts.module,
-            optimizer,
-            config,
-            spread.across,
-            passes.on_gradient,
-            passes.counts_here,
-            scale,
-        )
+        self.inside = layout.inside
+        super().__init__(self._parts.module, optimizer, config, layout.across, coordinator, scale)
         self.given = module
         self._hooks.append(module.register_forward_hook(self._watch_output))
 
     def trained(self) -> list[Tensor]:
-        """Local. As `AttachedModel.trained`, of what this rank holds."""
+        """Return the current values of this rank's trainable shards. Local."""
         self._parts.refresh()
         return super().trained()
 
     @torch.no_grad()
     def take_from(self, root: int) -> None:
-        """Collective. Overwrite parameters and buffers with those of rank `root`."""
+        """Broadcast parameter shards, buffers and optimizer state from rank `root`. Collective."""
         self._parts.refresh()
         self.flat.broadcast(self.comm, root)
         self._parts.write_back()
         text, tensors = pack(self.optimizer.state_dict(), "the optimizer's state")
         if not all_equal(self.comm, text.encode()):
             raise UsageError(
-                "the optimizers of the nodes differ in step size or in what they remember; load "
+                "the optimizers of the nodes differ in their learning rate or their state; load "
                 "the same checkpoint on all ranks before hpctrain.attach"
             )
         for tensor in tensors:
             tensor.copy_(from_root(self.comm, tensor, "the optimizer's state", root))
 
     def _owed(self) -> State:
+        """Return the error-feedback residual, keyed by this rank's shard index. Local."""
         return by_slot(super()._owed(), self.inside.rank)
 
     def _owe(self, state: State) -> None:
-        """Local. As `AttachedModel._owe`; lost where other ranks hold the model together."""
+        """Restore this shard's residual; it is dropped if the sharding has changed. Local."""
         self._parts.refresh()
         super()._owe(of_slot(state, self.inside.rank))
 
     def add(self, parameters: list[nn.Parameter], factor: float) -> None:
-        """Local. Refuse parameters that are new in the module.
+        """Raise `UsageError`: parameters cannot be added to a sharded model after `attach`.
 
-        Raises:
-            UsageError: says what to do.
+        Local.
         """
         raise UsageError(
             f"{len(parameters)} parameter(s) of this model of fully_shard were made after "
             "hpctrain.attach; make them before fully_shard"
         )
 
-    def average(self, counted: tuple[int, int], here: tuple[int, int], ranks: list[int]) -> None:
-        """Collective. As `AttachedModel.average`, of the model's own gradients."""
-        super().average(counted, here, ranks)
+    def average(
+        self, totals: tuple[int, int], local_counts: tuple[int, int], rank_counts: list[int]
+    ) -> None:
+        """Average the gradient shards across replicas and hand them back to the model.
+
+        Collective.
+        """
+        super().average(totals, local_counts, rank_counts)
         self._parts.give_gradients()
 
     def _watch_output(self, module: nn.Module, inputs: Any, output: Any) -> Any:
-        """Hook of the model: a backward pass begins at what it returns."""
+        """Register backward hooks on the model's outputs, where its backward pass begins."""
         for tensor in tensors_of(output):
             if isinstance(tensor, Tensor) and tensor.requires_grad:
                 tensor.register_hook(self._begin)
         return torch_compat.tree_map_only(Tensor, self._weighted, output)
 
     def _weighted(self, output: Tensor) -> Tensor:
-        """What the loop gets, whose gradient is weighted where it enters the model.
+        """Wrap an output so that its gradient is scaled by the loss weight on entering the model.
 
-        The model may have made other outputs of the same tensor, as a loss of the logits.
+        The wrapper is a new tensor because other outputs may depend on this one, as a loss does on
+        the logits, and their gradients must not be scaled twice.
         """
         if not output.requires_grad:
             return output
-        outside: Tensor = _Weighted.apply(output, self._passes)
-        return outside
+        wrapped: Tensor = _Weighted.apply(output, self._passes)
+        return wrapped
 
     def _begin(self, gradient: Tensor) -> None:
-        """Hook of the model's output, before or after torch's own one there."""
+        """Start the reducer's backward pass; may run before or after FSDP's own output hook."""
         if not self._passes.unfinished and not self._passes.accumulating:
             at_end_of_pass(self._parts.take_gradients)
         with torch.no_grad():
             self._reached((gradient,))
 
     def _set_aside(self) -> None:
-        """Local. As `AttachedModel._set_aside`, of the model's own gradients."""
+        """Stash the sharded model's existing gradients and clear them for the new pass. Local."""
         self._parts.take_gradients()
         super()._set_aside()
         self._parts.drop_gradients()
 
 
 class _Weighted(torch.autograd.Function):
-    """The same memory, whose gradient is multiplied by `Passes.pending`.
+    """Identity function whose backward pass multiplies by `BackwardCoordinator.grad_scale`.
 
-    A view with a hook would lose the hook where the loop changes it in place.
+    A view with a hook would not do: it loses the hook if the loop modifies it in place.
     """
 
     @staticmethod
@@ -259,7 +259,7 @@ class _Weighted(torch.autograd.Function):
 
 
 def _place(root: nn.Module, name: str) -> nn.Module:
-    """The submodule to which a dotted name belongs; made where it is missing."""
+    """Return the submodule that owns a dotted parameter name, creating missing modules."""
     for part in name.split(".")[:-1]:
         if part not in torch_compat.child_dict(root):
             root.add_module(part, nn.Module())

@@ -1,4 +1,4 @@
-"""The norm of a model's gradient as backward left it, before a custom training loop clips it."""
+"""Measures the gradient norm at the end of `backward()`, before a custom training loop clips it."""
 
 from __future__ import annotations
 
@@ -14,22 +14,25 @@ from hpctrain.models.dtensor import local_part
 
 
 class GradientNorm:
-    """Measures this rank's gradient at the end of every backward pass. All methods are local.
+    """Measures the norm of this rank's gradient after every backward pass. All methods are local.
 
     Args:
-        parameters: The trainable parameters; of sharded ones this rank's shard counts.
+        parameters: The trainable parameters; for a sharded one, only the local shard counts.
     """
 
     def __init__(self, parameters: Iterable[nn.Parameter]) -> None:
         self._parameters = list(parameters)
         self._squared: Tensor | None = None
-        """Of the last backward pass since `reset`, on the gradient's device."""
+        """Squared norm after the last backward pass since `reset`, on the gradient's device."""
         self._task: int | None = None
-        """Autograd's number of the pass at whose end a measurement is queued."""
+        """Autograd's id of the backward pass for which a measurement is queued."""
         self._hooks = [p.register_post_accumulate_grad_hook(self._queue) for p in self._parameters]
 
     def squared(self) -> float:
-        """Return the squared norm; that of the present gradients if no backward pass made them."""
+        """Return the squared gradient norm as measured after the last backward pass.
+
+        If no backward pass produced the gradients, their current values are measured.
+        """
         if all(parameter.grad is None for parameter in self._parameters):
             return 0.0
         self._measure()
@@ -37,15 +40,16 @@ class GradientNorm:
         return float(self._squared)
 
     def reset(self) -> None:
-        """Forget the measurement, after an update."""
+        """Discard the measured norm after an optimizer step."""
         self._squared = None
 
     def close(self) -> None:
-        """Remove the hooks."""
+        """Remove the gradient hooks from the parameters."""
         for hook in self._hooks:
             hook.remove()
 
     def _queue(self, parameter: Tensor) -> None:
+        """Queue one norm measurement at the end of the running backward pass."""
         self._squared = None
         if (task := torch_compat.backward_pass_id()) != self._task:
             self._task = task
@@ -56,6 +60,5 @@ class GradientNorm:
         gradients = [local_part(p.grad) for p in self._parameters if p.grad is not None]
         if self._squared is None and gradients:
             values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
-            self._squared = (
-                torch.stack([vector_ops.norm(g.flatten()) for g in values]).square().sum()
-            )
+            norms = [vector_ops.norm(g.flatten()) for g in values]
+            self._squared = torch.stack(norms).square().sum()

@@ -1,4 +1,4 @@
-"""What a loop of one's own holds: its gradients' exchange, values over ranks, saving, the end."""
+"""The handle that `hpctrain.attach` returns, and its hooks on `optimizer.step()`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hpctrain.custom_loop.grad_sync.backward_hooks import At, Passes
 from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
 from hpctrain.custom_loop.grad_sync.step_checks import FiniteOnly, require_own, require_ready
 from hpctrain.custom_loop.handle import Door
-from hpctrain.custom_loop.multi_optimizer import each
+from hpctrain.custom_loop.multi_optimizer import each, optimizer_params
 from hpctrain.custom_loop.rng import take_new
 from hpctrain.errors import UsageError
 from hpctrain.models.checksum import checksum
@@ -26,76 +26,85 @@ from hpctrain.models.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 
 _CHECK_AT_MOST_EVERY = 1024
-"""Updates between two comparisons of the parameters over ranks, in the long run."""
+"""Most updates between two cross-rank parameter checks; the interval doubles up to this."""
 
 
 class Attached(Door):
-    """What `attach` returns: averages gradients over all ranks before `backward()` returns."""
+    """Handle returned by `attach`, for a model whose gradients are averaged in `backward()`.
 
-    def __init__(
-        self,
-        comm: Communicator,
-        passes: Passes,
-        model: AttachedModel,
-    ) -> None:
-        super().__init__(comm, model)
-        self._passes, self._model, self._optimizer = passes, model, model.optimizer
+    A loop can keep calling `loss.backward()` and `optimizer.step()`. The methods here cover what
+    goes beyond that: ranks with unequal or no samples (`backward`, `step`), gradient accumulation
+    (`accumulate`), manually assigned gradients (`average_gradients`) and contrastive losses
+    (`gather`). See `LoopHandle` for collectives, checkpointing and `join`.
+    """
+
+    def __init__(self, comm: Communicator, coordinator: Passes, reducer: AttachedModel) -> None:
+        super().__init__(comm, reducer)
+        self._passes, self._model, self._optimizer = coordinator, reducer, reducer.optimizer
         self._updates = 0
-        self._optimizers = each(model.optimizer)
-        self._known = WeakKeyDictionary({one: _parameters(one) for one in self._optimizers})
-        """What each optimizer had at its last step."""
-        self._held = _by_id(model.given.parameters())
-        """Those of the model that are averaged."""
-        self._finite_only = FiniteOnly(model)
+        self._optimizers = each(reducer.optimizer)
+        self._known = WeakKeyDictionary({o: _by_id(optimizer_params(o)) for o in self._optimizers})
+        """The parameters that each optimizer had at its last step, by id."""
+        self._held = _by_id(reducer.given.parameters())
+        """The model's parameters whose gradients are averaged, by id."""
+        self._finite_only = FiniteOnly(reducer)
         self.undo = ExitStack()
-        """Ends what stands on the model and its optimizers."""
+        """Removes the hooks from the model and its optimizers when closed."""
         for hook in (
             register_optimizer_step_pre_hook(self._take_in_new),
-            *(one.register_step_pre_hook(self._before_update) for one in self._optimizers),
-            *(one.register_step_post_hook(self._finite_only.end) for one in self._optimizers),
+            *(member.register_step_pre_hook(self._before_update) for member in self._optimizers),
+            *(member.register_step_post_hook(self._finite_only.end) for member in self._optimizers),
             self._optimizers[-1].register_step_post_hook(self._after_update),
         ):
             self.undo.callback(hook.remove)
-        self.undo.enter_context(refuse_ddp_wrappers(model.given, self._optimizers[-1]))
+        self.undo.enter_context(refuse_ddp_wrappers(reducer.given, self._optimizers[-1]))
 
     @property
     def flat(self) -> FlatModel:
-        """The parameters as one vector. Local."""
+        """The `FlatModel` that holds the model's parameters and gradients as flat vectors.
+
+        Local.
+        """
         return self._model.flat
 
     def backward(self, loss: torch.Tensor | None, samples: int) -> None:
-        """Collective. Backward of a mean loss over `samples` samples, weighted by their number.
+        """Backpropagate a mean loss, weighting each rank by its number of samples. Collective.
 
-        Use it where ranks may hold different numbers of samples, or of tokens: every `.grad` is
-        then the mean over all samples since the last update, not the mean of the ranks' means.
+        Use it in place of `loss.backward()` if ranks may have different numbers of samples or
+        tokens. Every `.grad` is then the mean over all samples since the last update, not the mean
+        of the ranks' means.
 
         Args:
-            loss: Mean over this rank's samples; None where it has none.
-            samples: Their number.
+            loss: The mean loss over this rank's samples, or None if it has none.
+            samples: The number of these samples or tokens.
 
         Raises:
-            UsageError: None, and the model is spread over ranks, which all must pass through it.
+            UsageError: `loss` is None for a sharded model, which every rank must run; or the model
+                was attached with `loss="sum"`.
         """
         if self._passes.factor == 0.0:
-            samples = 0  # a shared loader gave this rank a sample only to keep it in step
-        rounds, weight, inside = self._passes.rounds, samples, self._model.inside
-        if inside is not None:
+            samples = 0  # this rank's batch from hpctrain.share is only padding
+        reductions, weight, shard_comm = self._passes.rounds, samples, self._model.inside
+        if shard_comm is not None:
             if loss is None:
                 raise UsageError(
                     "every rank passes through a model of fully_shard at every step; give a rank "
                     "without samples the loss of any sample, and samples=0"
                 )
-            samples = int(summed(inside, torch.tensor(samples, device="cpu")))
-            weight *= inside.size  # torch leaves the mean over these ranks
+            samples = int(summed(shard_comm, torch.tensor(samples, device="cpu")))
+            weight *= shard_comm.size  # FSDP averages over these ranks
         self._passes.weigh(samples)
         if loss is not None:
             (loss * weight).backward()
-        if self._passes.rounds == rounds and not self._passes.accumulating:
+        if self._passes.rounds == reductions and not self._passes.accumulating:
             self._passes.meet(At.BACKWARD)  # the loss reached no parameter
 
     @contextmanager
     def accumulate(self) -> Iterator[None]:
-        """Local. Backward passes inside only add; the next one outside averages their sum."""
+        """Accumulate gradients without communication inside a `with` block, like `no_sync`. Local.
+
+        The next backward pass outside the block, or `step`, averages the accumulated sum.
+        """
         self._passes.accumulate(True)
         try:
             yield
@@ -103,7 +112,10 @@ class Attached(Door):
             self._passes.accumulate(False)
 
     def average_gradients(self) -> None:
-        """Collective. Average gradients that no backward pass brought, but an assignment."""
+        """Average gradients that the loop assigned to `.grad` without `backward()`. Collective.
+
+        Call it before `optimizer.step()`, for example after `torch.autograd.grad`.
+        """
         if (factor := self._passes.pending) != 1.0:
             for parameter in self._model.given.parameters():
                 if parameter.grad is not None:
@@ -112,17 +124,27 @@ class Attached(Door):
         self._passes.meet(At.BACKWARD)
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:
-        """Collective. Update, and clear the gradients; a rank without samples may call it alone.
+        """Run the optimizer step and clear the gradients. Collective.
 
-        `optimizer.step()` does as well where every rank has a loss in every step.
+        A rank without samples may call it without a preceding backward pass: it contributes zero
+        gradients to the others' passes. If every rank has a loss in every step, a plain
+        `optimizer.step()` works too.
+
+        Args:
+            closure: Recomputes the loss and the gradients, for optimizers such as LBFGS.
 
         Raises:
-            NonFinite: a gradient is inf or NaN; nothing was updated. On a GPU a fused optimizer
-                leaves the update out, and the next step says so.
+            NonFinite: A gradient is inf or NaN; nothing was updated. On a GPU a fused optimizer
+                skips the update, and the next step raises.
+            UsageError: The optimizer needs a closure, or has already applied these gradients.
         """
         self._passes.finish_step()
-        needs = inspect.signature(self._optimizer.step).parameters.get("closure")
-        if closure is None and needs is not None and needs.default is inspect.Parameter.empty:
+        closure_arg = inspect.signature(self._optimizer.step).parameters.get("closure")
+        if (
+            closure is None
+            and closure_arg is not None
+            and closure_arg.default is inspect.Parameter.empty
+        ):
             raise UsageError(
                 f"{type(self._optimizer).__name__} computes the loss itself: give it a function "
                 "that clears the gradients, calls backward and returns the loss, as "
@@ -139,7 +161,7 @@ class Attached(Door):
             self._model.clear()
 
     def gather(self, rows: torch.Tensor) -> torch.Tensor:
-        """Collective, as `backward` through it. The rows of all ranks, in rank order.
+        """Concatenate a tensor of all ranks along dimension 0, differentiably. Collective.
 
         For losses that compare the samples of a batch with each other. The loss of all rows, taken
         on every rank, gives the gradients that one process has of the whole batch.
@@ -154,11 +176,11 @@ class Attached(Door):
 
         return gather_rows(self._comm, rows, self._passes)
 
-    def _come(self, at: At) -> None:
-        self._passes.meet(at)
+    def _come(self, point: At) -> None:
+        self._passes.meet(point)
 
     def _wait_for_all(self) -> None:
-        """Collective. Wait until all ranks have left their loop.
+        """Wait until all ranks have left their training loops. Collective.
 
         A rank that left early takes part in the others' passes with zero gradients, and then takes
         over the parameters and the optimizer state that they end with.
@@ -173,7 +195,10 @@ class Attached(Door):
         self._finite_only.require_last()
 
     def _end(self, *, together: bool) -> None:
-        """Collective with `together`: float buffers become their mean, the others rank 0's."""
+        """Remove the hooks and, with `collective`, make the buffers equal on all ranks.
+
+        Floating-point buffers are averaged, and the others are broadcast from rank 0.
+        """
         self._passes.models.remove(self._model)
         self.undo.close()
         if together:
@@ -187,7 +212,7 @@ class Attached(Door):
             self._passes.close(together=together)
 
     def _before_update(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
-        """Hook of `optimizer.step`: refuse what would drive the ranks apart."""
+        """Reject an optimizer step that would make the ranks diverge, or wrap its closure."""
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is not None:
             return (args[0],), {"closure": lambda: self._closure(optimizer, closure)}
@@ -197,7 +222,7 @@ class Attached(Door):
         return None
 
     def _closure(self, optimizer: Any, closure: Callable[[], Any]) -> Any:
-        """A closure whose loss is that of all ranks: line searches then agree."""
+        """Run an optimizer's closure and return the global loss, so that line searches agree."""
         with torch.enable_grad():
             loss = closure()
         self._model.mark_used(optimizer)
@@ -206,10 +231,10 @@ class Attached(Door):
         return self.mean(loss.detach(), self._passes.weight)
 
     def _after_update(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Hook of `optimizer.step`: now and then, look whether the ranks are still equal."""
+        """Compare the ranks' parameter checksums after updates 1, 2, 4, ..., then periodically."""
         self._updates += 1
-        rare = self._updates % _CHECK_AT_MOST_EVERY == 0
-        if not rare and (self._updates > _CHECK_AT_MOST_EVERY or self._updates.bit_count() > 1):
+        periodic = self._updates % _CHECK_AT_MOST_EVERY == 0
+        if not periodic and (self._updates > _CHECK_AT_MOST_EVERY or self._updates.bit_count() > 1):
             return
         if self._passes.meet(At.CHECK)[At.CHECK] < self._model.comm.size:
             return  # some have left their loop
@@ -217,38 +242,41 @@ class Attached(Door):
             raise UsageError(
                 f"the ranks' parameters differ after update {self._updates}, and did not after "
                 f"update {self._updates // 2}. Usual causes: one rank loaded a checkpoint after "
-                "hpctrain.attach, step sizes differ, or the loop changes parameters by random "
+                "hpctrain.attach, learning rates differ, or the loop changes parameters by random "
                 "numbers that are not the same on all ranks"
             )
 
     def _take_in_new(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
-        """Hook of any optimizer's step. Collective where it has parameters new in the model."""
-        has, had = _parameters(optimizer), self._known.get(optimizer, {})
-        if torch_compat.backward_pass_id() is not None and has.keys() & self._held.keys():
+        """Start averaging parameters that were added to the model and to an optimizer.
+
+        Runs before every optimizer's step, and is collective only if there are such parameters.
+        Also rejects a step inside `backward()`.
+        """
+        params, previous = _by_id(optimizer_params(optimizer)), self._known.get(optimizer, {})
+        if torch_compat.backward_pass_id() is not None and params.keys() & self._held.keys():
             raise UsageError(
-                "an optimizer steps inside backward(), from gradients that are this rank's own: "
+                "an optimizer steps inside backward(), where the gradients are still local: "
                 "they are averaged at its end. Call optimizer.step() after it"
             )
-        if optimizer not in self._optimizers and has.keys() & self._held.keys():
-            self._model.by_hand |= self._model.averaged  # perhaps it takes its place
-        if had.keys() == has.keys():
+        if optimizer not in self._optimizers and params.keys() & self._held.keys():
+            self._model.by_hand |= self._model.averaged  # it may replace the attached one
+        if previous.keys() == params.keys():
             return
-        self._known[optimizer] = has
+        self._known[optimizer] = params
         if optimizer in self._optimizers:
             require_own(self._model.given, optimizer)
         present = _by_id(self._model.given.parameters())
-        new = [p for number, p in has.items() if number in present.keys() - self._held.keys()]
+        new = [p for key, p in params.items() if key in present.keys() - self._held.keys()]
         if not new:
             return
         take_new(self._comm, new)
         self._model.add(new, self._passes.pending)
-        self._held = {n: p for n, p in present.items() if n in self._held or n in has}
-
-
-def _parameters(optimizer: torch.optim.Optimizer) -> dict[int, torch.nn.Parameter]:
-    return _by_id(p for group in optimizer.param_groups for p in group["params"])
+        self._held = {n: p for n, p in present.items() if n in self._held or n in params}
 
 
 def _by_id(parameters: Iterable[torch.nn.Parameter]) -> dict[int, torch.nn.Parameter]:
-    """In their order; as long as they are held here, no other gets their number. Local."""
+    """Map `id(parameter)` to each parameter, in order; the references keep the ids unique.
+
+    Local.
+    """
     return {id(parameter): parameter for parameter in parameters}

@@ -1,4 +1,4 @@
-"""One attached model: its gradients, from a backward pass on this rank to the mean over all."""
+"""The gradient reducer of `hpctrain.attach`: from one rank's backward pass to the global mean."""
 
 from __future__ import annotations
 
@@ -30,38 +30,37 @@ from hpctrain.transport.communicator import Communicator, Handle, Ledger
 from hpctrain.transport.dense_reducer import make_reducer
 
 if TYPE_CHECKING:
+    from hpctrain.custom_loop.grad_sync.backward_hooks import Passes
     from hpctrain.exchange.residual_clipping import LoopClipping
 
 
 class AttachedModel:
-    """Averages one module's gradients over ranks at the end of every backward pass.
+    """Averages one module's gradients over the ranks at the end of every backward pass.
 
-    Attributes:
-        comm: The ranks, whose parameters are equal.
-        given: The model; `module` is what this rank holds of it.
-        inside: The ranks that hold the model together with this one; None: each holds all of it.
+    Only the gradients of the current pass are communicated. Existing gradients are stashed when the
+    pass reaches its first parameter, and are added to the mean afterwards.
 
-    A pass sends what it added and nothing else: gradients that are there already are set aside when
-    the pass reaches the first parameter, and come back with the mean. Parameters that were frozen
-    when the exchange was built, that are complex, or whose gradient is sparse, stand outside it:
-    they are averaged one by one, and the frozen ones move into the exchange after their first
-    gradient.
+    Parameters that are complex, have sparse gradients, or were frozen when the exchange was built
+    are not in its buckets. They are all-reduced one by one, and an unfrozen one moves into the
+    exchange after its first gradient.
 
-    What an exchange holds back for later passes is of mean gradients, times the factor by which a
-    GradScaler multiplies the loss. A pass whose gradient is thrown away takes back what it left.
+    The exchange's error-feedback residual is in units of mean gradients times the GradScaler's loss
+    scale. If the loop discards the gradients of a pass, the residual is rolled back.
 
     Args:
         module: The model.
-        optimizer: What updates it.
-        config: A table of hpctrain.exchange that gives gradients.
-        comm: The ranks.
-        on_gradient: Called when a pass reaches a parameter, before its gradient is added; says by
-            how much that is multiplied.
-        counts_here: Says what this rank adds to `counted` of `average` in a pass under way.
-        scale: The factor of the loss that a GradScaler asks for at present.
+        optimizer: The optimizer that updates it.
+        config: A configuration from `hpctrain.exchange` that yields gradients.
+        comm: The ranks that hold the same parameters.
+        coordinator: Is notified of every gradient, and supplies its scale and the sample counts.
+        scale: Returns the GradScaler's current loss scale; None without a scaler.
+
+    Attributes:
+        user_model: The script's model; `module` is the part of it that this rank holds.
+        shard_comm: The ranks over which the model is sharded; None if it is not sharded.
 
     Raises:
-        UsageError: a GradScaler cannot take what the exchange gives.
+        UsageError: The exchange delays gradients, which a GradScaler cannot handle.
     """
 
     inside: Communicator | None = None
@@ -74,8 +73,7 @@ class AttachedModel:
         optimizer: torch.optim.Optimizer,
         config: ExchangeConfig,
         comm: Communicator,
-        on_gradient: Callable[[Tensor], float],
-        counts_here: Callable[[], tuple[int, int]],
+        coordinator: Passes,
         scale: Callable[[], float] | None = None,
     ) -> None:
         if scale is not None and config.steps_late:
@@ -87,35 +85,35 @@ class AttachedModel:
         self.module = self.given = module
         self.optimizer, self.comm = optimizer, comm
         self.open = False
-        """Whether there are gradients that the other ranks do not have yet."""
+        """True while there are local gradients that have not been reduced yet."""
         self.by_hand = False
-        """Whether others than the optimizer change the parameters."""
+        """True if something other than the attached optimizer changes the parameters."""
         self.averaged = False
-        """Whether gradients were averaged since the last step of the optimizer."""
+        """True if gradients were averaged since the last optimizer step."""
         self._at_average = b""
-        """Of the parameters when their gradients were averaged, where they change by hand."""
+        """Checksum of the parameters at the last reduction, to detect a manual update."""
         self.knows_scale = scale is not None
         self._config, self._scale = config, scale
         self._own_comm = comm.duplicate()
-        self._on_gradient, self._counts_here = on_gradient, counts_here
+        self._passes = coordinator
         self._count_comm = comm.duplicate()
-        self._count_comm.ledger = Ledger()  # a thread of the exchange looks whether it is there
+        self._count_comm.ledger = Ledger()  # separate: a thread of the exchange polls this one
         self._count = np.zeros(2, np.int64)
         self._counting: Handle | None = None
-        """The ranks and samples of the pass under way, on their way."""
+        """The in-flight all-reduce of the current pass's rank and sample counts."""
         self._gathers = False
-        """Whether the next passes only add."""
+        """True if the next backward passes accumulate without communication."""
         self._scaled = scale() if scale else 1.0
-        """The scale of what the exchange holds back."""
+        """The loss scale in which the error-feedback residual is expressed."""
         self._samples = 0
-        """Of all ranks, since the last update, where losses are weighted."""
+        """Samples of all ranks since the last update, if losses are weighted by samples."""
         self._divisor = comm.size
         self.adds = False
-        """Whether the pass under way adds to gradients that were there."""
+        """True if the current backward pass adds to existing gradients."""
         self._aside: dict[nn.Parameter, Tensor] = {}
-        """Those, or the memory of cleared ones."""
+        """The gradients from before this pass, or their storage if they were zeroed."""
         self._averaged: dict[nn.Parameter, Tensor] = {}
-        """The gradients that parameters outside the exchange were left with."""
+        """The averaged gradients that the last reduction assigned to unbucketed parameters."""
         self.parameters: list[nn.Parameter] = []
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
@@ -131,12 +129,12 @@ class AttachedModel:
 
     @torch.enable_grad()
     def watch(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Take part whenever one of these gets a gradient, now or after it is unfrozen. Local."""
+        """Hook the gradient accumulation of these parameters, including frozen ones. Local."""
         for parameter in parameters:
             if not (parameter.is_floating_point() or parameter.is_complex()):
                 continue
             trainable = parameter.requires_grad
-            parameter.requires_grad_(True)  # a frozen one has no node
+            parameter.requires_grad_(True)  # a frozen parameter has no AccumulateGrad node
             # A hook of the parameter itself would also run in torch.autograd.grad.
             view = parameter.view_as(parameter)
             assert view.grad_fn is not None
@@ -149,73 +147,78 @@ class AttachedModel:
 
     @property
     def fresh(self) -> bool:
-        """Whether there are averaged gradients that no update has used, of any kind. Local."""
+        """True if no optimizer step or manual update has applied the averaged gradients. Local."""
         if self.averaged and self.by_hand and checksum(self.trained()) != self._at_average:
             self.mark_used()
         return self.averaged
 
     @property
     def algorithm(self) -> str:
-        """What carries the gradients."""
+        """Description of the collective and the backend that reduce the gradients."""
         return self.exchange.algorithm
 
     def tally(self) -> dict[str, Any]:
-        """The exchange's own numbers. Local."""
+        """Return the gradient exchange's statistics for the step's metrics row. Local."""
         return dict(self.exchange.tally())
 
     def trained(self) -> list[Tensor]:
-        """Local. All values that training changes, equal on all ranks after an update."""
+        """Return all trainable values, which must be equal on all ranks after an update. Local."""
         return [self.flat.params_P, *(p for p in self._outside if p.requires_grad)]
 
     def take_from(self, root: int) -> None:
-        """Collective. Parameters, buffers and the optimizer's state become those of rank `root`."""
+        """Broadcast parameters, buffers and optimizer state from rank `root`. Collective."""
         self.flat.broadcast(self.comm, root)
         same_optimizer(self.comm, self.optimizer, root)
 
     def clear(self) -> None:
-        """Local. No gradient is left."""
+        """Set all gradients of the model to None. Local."""
         self.given.zero_grad()
 
     def told(self) -> list[bool]:
-        """Local. Whether `open`, and then of each parameter whether a pass has reached it."""
+        """Return `is_accumulating`, then for each parameter whether it has a new gradient.
+
+        Local.
+        """
         return [self.open, *(self.open and p.grad is not None for p in self.parameters)]
 
-    def average(self, counted: tuple[int, int], here: tuple[int, int], ranks: list[int]) -> None:
-        """Collective. Every `.grad` becomes the mean over ranks, None where nobody has one.
+    def average(
+        self, totals: tuple[int, int], local_counts: tuple[int, int], rank_counts: list[int]
+    ) -> None:
+        """Replace every `.grad` by its mean over ranks, or None if no rank has one. Collective.
 
         Args:
-            counted: Ranks that had a loss, and their samples where losses are weighted by these:
-                the mean is over the latter, or if there are none over the former.
-            here: This rank's part of both.
-            ranks: On how many a pass has reached each parameter.
+            totals: The number of ranks that had a loss, and their total samples if losses are
+                weighted by samples. The divisor is the samples if there are any, else the ranks.
+            local_counts: This rank's contribution to `totals`.
+            rank_counts: For each parameter, the number of ranks on which it got a gradient.
         """
         if not self.open:
             self._set_aside()
-        before, samples = self._samples, counted[1]
-        self._divisor = divisor = self._divisor_for(*counted)
-        reached = {p for p, some in zip(self.parameters, ranks, strict=True) if some}
-        unreached = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
+        before, samples = self._samples, totals[1]
+        self._divisor = divisor = self._divisor_for(*totals)
+        reached = {p for p, count in zip(self.parameters, rank_counts, strict=True) if count}
+        unused = [i for i, p in enumerate(self.flat.parameters) if p not in reached]
         unfrozen = self._average_outside(reached, divisor)
         if not self.exchange.starts_early:
             self.flat.adopt_gradients()
             self.flat.grads_P.div_(divisor)
             self.exchange.arm()
         elif self._divides and self._counting is None:
-            self._begin_count(here)
+            self._begin_count(local_counts)
         finite = self.exchange.finish()
-        unsaid = set(self.exchange.apply(keep=finite, unreached=unreached))
+        without_grad = set(self.exchange.apply(keep=finite, unreached=unused))
         if not finite:
-            # As the mean would be: a GradScaler, or the check before the update, looks for it.
+            # Propagate it as a dense mean would, for a GradScaler or the check before the update.
             self.flat.grads_P.fill_(math.nan)
         elif self.exchange.starts_early and not self._divides:
-            left = divisor / self.exchange.divided_by
-            # A pass of its own: to look for inf and NaN in the same one saves a CPU 2 of 12 ms for
-            # 20 million entries, and misses what the loop writes into gradients by `.data`.
-            if left != 1.0:
-                self.flat.grads_P.div_(left)
+            remaining = divisor / self.exchange.divided_by
+            # Not fused with the inf/NaN check: that would save 2 of 12 ms for 20 million elements
+            # on a CPU, but miss what the loop later writes into the gradients through `.data`.
+            if remaining != 1.0:
+                self.flat.grads_P.div_(remaining)
         self.flat.attach_gradients()
-        for position, parameter in enumerate(self.flat.parameters):
-            if not parameter.requires_grad or position in unsaid:
+        for index, parameter in enumerate(self.flat.parameters):
+            if not parameter.requires_grad or index in without_grad:
                 parameter.grad = None
         self._counting = None
         self._bring_back(before / divisor if samples else 1.0)
@@ -240,45 +243,54 @@ class AttachedModel:
         self.averaged, self._samples = False, 0
 
     def is_finite(self) -> bool:
-        """Local. Whether the averaged gradients are free of inf and NaN; equal on all ranks."""
+        """Return True if the averaged gradients have no inf or NaN; equal on all ranks. Local."""
         return all(map(all_finite, self._gradients()))
 
     def overflow(self) -> Tensor:
-        """Local. 0 where they are, else 1: () float32 on their device, for which nobody waits."""
-        ends = [torch.stack(torch.aminmax(part)) for part in self._gradients() if part.numel()]
-        return (~torch.stack([pair.isfinite().all() for pair in ends]).all()).float()
+        """Return 1 if a gradient has inf or NaN, else 0, without a host sync. Local.
+
+        The result is a float32 scalar on the gradients' device.
+        """
+        extrema = [torch.stack(torch.aminmax(part)) for part in self._gradients() if part.numel()]
+        return (~torch.stack([pair.isfinite().all() for pair in extrema]).all()).float()
 
     def _gradients(self) -> list[Tensor]:
+        """Return the flat gradient vector and the values of all unbucketed gradients."""
         others = [entries(p.grad) for p in self._outside if p.grad is not None]
         return [self.flat.grads_P, *others]
 
     def has_gradients(self) -> bool:
-        """Local. Whether any parameter has a gradient that a pass left there."""
+        """Return True if any parameter still has the gradient of the last reduction. Local."""
         return any(p.grad is not None and self._left(p) for p in self.parameters)
 
     def assigned_by_hand(self) -> bool:
-        """Local. Whether there are gradients that no backward pass brought."""
+        """Return True if the loop assigned a gradient that did not come from `backward()`.
+
+        Local.
+        """
         return any(p.grad is not None and not self._left(p) for p in self.parameters)
 
     def arm(self) -> None:
-        """Local. The next pass starts the exchange, where that may begin so early."""
+        """Let the next backward pass communicate, overlapped with it if the exchange can. Local."""
         self._gathers = False
         if self.exchange.starts_early:
             self.exchange.arm()
 
     def disarm(self) -> None:
-        """Local. The next passes only add."""
+        """Let the next backward passes accumulate gradients without communication. Local."""
         self._gathers = True
         self.exchange.disarm()
 
     def add(self, parameters: list[nn.Parameter], factor: float) -> None:
-        """Collective. Take in parameters that are new in the module, with their local gradients.
+        """Register parameters that were added to the module, and average their gradients.
 
-        Those that have left the module are forgotten.
+        Collective.
+
+        Parameters that were removed from the module are dropped, and the exchange is rebuilt.
 
         Args:
-            parameters: The new ones.
-            factor: How much this rank's loss counts, where it is not weighted by samples.
+            parameters: The new parameters.
+            factor: The weight of this rank's loss, unless losses are weighted by samples.
         """
         present = set(self.module.parameters())
         self.parameters = [p for p in self.parameters if p in present]
@@ -293,7 +305,7 @@ class AttachedModel:
         self._rebuild(parameters)
 
     def states(self, name: str) -> dict[str, State]:
-        """Local. What a checkpoint holds of this model."""
+        """Return the checkpoint components of the model and of its gradient exchange. Local."""
         from hpctrain.models.module_state import module_state
 
         model = module_state(self.given)
@@ -301,10 +313,10 @@ class AttachedModel:
         return {f"model.{name}": model, f"exchange.{name}": self._owed()}
 
     def load_states(self, name: str, parts: dict[str, State]) -> None:
-        """Local. Take them back.
+        """Restore the model and the exchange's residual from checkpoint components. Local.
 
         Raises:
-            ConfigError: they are of another model or exchange.
+            ConfigError: The checkpoint belongs to another model or exchange.
         """
         from hpctrain.models.module_state import load_module_state
 
@@ -314,7 +326,7 @@ class AttachedModel:
         self.arm()
 
     def close(self, *, together: bool) -> None:
-        """Remove the hooks; collective with `together`, which ends the transport too."""
+        """Remove the gradient hooks; with `collective`, all ranks also close the exchange."""
         for hook in self._hooks:
             hook.remove()
         self._hooks, self._nodes = [], {}
@@ -322,24 +334,28 @@ class AttachedModel:
             self.exchange.close()
 
     def _owed(self) -> State:
-        """Local. What the exchange holds back, but for passes whose gradients nobody has used."""
+        """Return the error-feedback residual, without passes that no update has applied. Local."""
         state = self.clipping.state() if self.clipping else self.exchange.owed()
         return State(state.tensors, state.counters | {"scaled": self._scaled})
 
     def _owe(self, state: State) -> None:
-        """Local. Take it back."""
+        """Restore the error-feedback residual and its loss scale from a checkpoint. Local."""
         self.exchange.forget()
         (self.clipping or self.exchange).load_state(state)
         self._scaled = float(state.counters.get("scaled") or self._scaled)
 
-    def _build(self, held: list[nn.Parameter]) -> None:
+    def _build(self, params: list[nn.Parameter]) -> None:
+        """Flatten the real, dense parameters among `params` and build their exchange.
+
+        Collective.
+        """
         config = self._config
         self._sparse = {
             layer.weight
             for layer in self.module.modules()
             if isinstance(layer, (nn.Embedding, nn.EmbeddingBag)) and layer.sparse
         }
-        real = [p for p in held if not p.is_complex() and p not in self._sparse]
+        real = [p for p in params if not p.is_complex() and p not in self._sparse]
         self.flat = FlatModel(self.module, config.comes_last, real)
         self.flat.agree_on_layout(self._own_comm)
         for parameter in self.flat.parameters:
@@ -360,57 +376,61 @@ class AttachedModel:
             self.exchange: Exchange = config.build(context)
         self._inside = set(self.flat.parameters)
         self._outside = [p for p in self.parameters if p not in self._inside]
-        held_back = self.exchange.state().tensors.values()
-        self.remembers = any(placed.pieces for placed in held_back)
-        """Whether the exchange holds anything back, ever."""
+        self.remembers = any(placed.pieces for placed in self.exchange.state().tensors.values())
+        """True if the exchange carries a residual from one pass to the next."""
         self._divides = self.remembers and self.exchange.starts_early
-        """Whether it makes means before it holds a part back, while the pass computes."""
+        """True if the exchange needs the mean's divisor during the pass, for its residual."""
         self._version = self._writes()
         self.arm()
 
     def _rebuild(self, new: list[nn.Parameter]) -> None:
-        """Collective. Let the exchange hold these too."""
+        """Rebuild the exchange with additional parameters, keeping residual and grads.
+
+        Collective.
+        """
         self.exchange.forget()
-        waiting = by_parameter(self.exchange, self.flat, self._own_comm) if self.remembers else {}
+        residuals = by_parameter(self.exchange, self.flat, self._own_comm) if self.remembers else {}
         grads = {p: p.grad.clone() for p in self.parameters if p.grad is not None}
-        held = [*self.flat.parameters, *new]
         self.exchange.close()
-        self._build(held)
+        self._build([*self.flat.parameters, *new])
         if self.clipping:
             self.clipping.replace_exchange(self.exchange)
         if self.remembers:
-            take_over(self.exchange, self.flat, waiting)
+            take_over(self.exchange, self.flat, residuals)
         for parameter in self._inside & grads.keys():
             self._leave(parameter, grads[parameter])
         self._version = self._writes()
 
     def _reached(self, gradients: tuple[Tensor, ...]) -> tuple[Tensor, ...] | None:
-        """Hook of the node that adds a parameter's gradient, before it does."""
+        """Scale a gradient before autograd accumulates it; the first one also starts the pass."""
         if not self.open:
             self.open = True
             self._set_aside()
         if self._divides and self._counting is None and not self._gathers:
-            self._begin_count(self._counts_here())
-        factor = self._on_gradient(gradients[0])
+            self._begin_count(self._passes.counts_here())
+        factor = self._passes.on_gradient(gradients[0])
         return None if factor == 1.0 else tuple(gradient * factor for gradient in gradients)
 
     def _set_aside(self) -> None:
-        """Local. Begin a pass: keep the gradients that are there, and start from none."""
+        """Stash and clear the existing gradients at the start of a backward pass. Local.
+
+        Also rescales the residual to the current loss scale and snapshots it for a rollback.
+        """
         with torch.no_grad():
-            there = {p: p.grad for p in self.parameters if p.grad is not None}
-            touched = self._writes() != self._version
-            if there:  # nobody clears those of a layer that has left the module
+            grads = {p: p.grad for p in self.parameters if p.grad is not None}
+            modified = self._writes() != self._version
+            if grads:  # zero_grad() misses layers that were removed from the module
                 present = set(self.module.parameters())
-                there = {p: gradient for p, gradient in there.items() if p in present}
-            # By zero_grad(set_to_none=False), after which all of them have one.
-            cleared = touched and not any(bool(entries(g).any()) for g in there.values())
-            self.adds = bool(there) and not cleared
-            self._aside = {p: g.clone() for p, g in there.items()} if self.adds else there
+                grads = {p: gradient for p, gradient in grads.items() if p in present}
+            # zero_grad(set_to_none=False) leaves zero tensors in place of None.
+            cleared = modified and not any(bool(entries(g).any()) for g in grads.values())
+            self.adds = bool(grads) and not cleared
+            self._aside = {p: g.clone() for p, g in grads.items()} if self.adds else grads
             for parameter in self.parameters:
                 parameter.grad = None
         if not self.adds:
             self._samples = 0
-            if self.fresh:
+            if self.fresh:  # the loop discarded the last gradients: roll their residual back
                 self.exchange.undo()
         if self.clipping:
             self.clipping.apply()
@@ -421,23 +441,29 @@ class AttachedModel:
                 self._scaled = scale
             self.exchange.remember()
 
-    def _begin_count(self, here: tuple[int, int]) -> None:
-        """Collective. Say what this rank adds to the mean, while the pass computes."""
-        self._count[:] = here
+    def _begin_count(self, local_counts: tuple[int, int]) -> None:
+        """Start the non-blocking all-reduce of this pass's rank and sample counts. Collective."""
+        self._count[:] = local_counts
         self._counting = self._count_comm.iallreduce(self._count)
 
     def _divisor_of_pass(self) -> Generator[Handle, None, int]:
-        """What the gradients of the pass under way are divided by; waits for all to begin it."""
+        """Yield the count all-reduce to wait for, then return this pass's gradient divisor."""
         assert self._counting is not None
         yield self._counting
         return self._divisor_for(*map(int, self._count))
 
     def _divisor_for(self, ranks: int, samples: int) -> int:
-        """Local. What the sum over ranks is divided by."""
+        """Return the divisor of the gradient sum: all samples since the update, or `ranks`.
+
+        Local.
+        """
         return max(1, self._samples + samples if samples else ranks)
 
     def _bring_back(self, factor: float) -> None:
-        """Add what was set aside, times `factor`; and zeros are no missing gradients."""
+        """Add the stashed gradients, times `factor`, to the new ones.
+
+        A gradient that was zeroed before the pass and got no new value stays zero, not None.
+        """
         for parameter, gradient in self._aside.items():
             if parameter.grad is None:
                 self._leave(parameter, gradient.mul_(factor) if self.adds else gradient.zero_())
@@ -446,13 +472,17 @@ class AttachedModel:
         self.adds, self._aside = False, {}
 
     def _leave(self, parameter: nn.Parameter, gradient: Tensor) -> None:
-        """Local. Make this the gradient, where those of a pass lie."""
+        """Assign a parameter's gradient, inside the flat vector if it is bucketed. Local."""
         parameter.grad = gradient
         if parameter in self._inside:
             self.flat.adopt_gradient(parameter)
 
     def _average_outside(self, reached: set[nn.Parameter], divisor: int) -> list[nn.Parameter]:
-        """Collective. Average gradients that the exchange does not hold; those it should hold."""
+        """Average, one by one, the gradients that are not in the exchange's buckets. Collective.
+
+        Returns:
+            The parameters that have been unfrozen and should move into the exchange.
+        """
         unfrozen = []
         for parameter in [p for p in self._outside if p in reached]:
             if parameter in self._sparse:
@@ -464,11 +494,14 @@ class AttachedModel:
         return unfrozen
 
     def _writes(self) -> int:
-        """Local. How often the gradients that a pass left were written to: a count that grows."""
+        """Return a counter that grows with every in-place write to the reduced gradients. Local."""
         return self.flat.grads_P._version + sum(g._version for g in self._averaged.values())
 
     def _left(self, parameter: nn.Parameter) -> bool:
-        """Local. Whether the parameter's gradient is what a pass left there."""
+        """Return True if the parameter's `.grad` is the tensor that the reduction assigned.
+
+        Local.
+        """
         if parameter in self._inside:
             return self.flat.owns_gradient(parameter)
         return parameter.grad is self._averaged.get(parameter)

@@ -1,6 +1,6 @@
-"""What an exchange holds back of each parameter, for one that takes its place.
+"""Moves the error-feedback residual from a gradient exchange to its replacement.
 
-In a loop of one's own a layer may be unfrozen or added, and the exchange is then made anew.
+A custom training loop may unfreeze or add a layer, and the exchange is then rebuilt.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from hpctrain.transport.communicator import Communicator
 def by_parameter(
     exchange: Exchange, flat: FlatModel, comm: Communicator
 ) -> dict[nn.Parameter, Tensor]:
-    """Collective. What all ranks together hold back of each parameter."""
+    """Return each parameter's error-feedback residual, summed over all ranks. Collective."""
     total_P = torch.zeros(flat.n_params, device="cpu")
     for placed in exchange.state().tensors.values():
         if placed.pieces:
@@ -29,24 +29,29 @@ def by_parameter(
     return dict(zip(flat.parameters, flat.views(total_P), strict=True))
 
 
-def take_over(exchange: Exchange, flat: FlatModel, waiting: Mapping[nn.Parameter, Tensor]) -> None:
-    """Local. Hold back what another exchange did, each party an equal part of it."""
+def take_over(
+    exchange: Exchange, flat: FlatModel, residuals: Mapping[nn.Parameter, Tensor]
+) -> None:
+    """Load per-parameter residuals into an exchange, split equally among its senders. Local."""
     total_P, state = torch.zeros(flat.n_params, device="cpu"), exchange.state()
     for parameter, view in zip(flat.parameters, flat.views(total_P), strict=True):
-        if parameter in waiting:
-            view.copy_(waiting[parameter])
+        if parameter in residuals:
+            view.copy_(residuals[parameter])
     for name, placed in state.tensors.items():
         if placed.pieces:
             spans = placed.pieces.spans
             values = torch.zeros(placed.tensor.shape, device="cpu")
-            own = total_P[_entries(spans[: len(spans) - placed.pieces.spare])]
-            own /= placed.pieces.parties
-            values[: len(own)] = own
+            share = total_P[_entries(spans[: len(spans) - placed.pieces.spare])]
+            share /= placed.pieces.parties
+            values[: len(share)] = share
             state.tensors[name] = replace(placed, tensor=values)
     exchange.load_state(state)
 
 
 def _entries(spans: Sequence[Span]) -> Tensor:
-    """(N,) int64; none on a rank that only reads what its node exchanges. Local."""
-    nothing = torch.empty(0, dtype=torch.int64, device="cpu")
-    return torch.cat([nothing, *(span.indices() for span in spans)])
+    """Return the flat indices that the spans cover, as (N,) int64. Local.
+
+    The result is empty on a rank that only reads the result of its node's exchange.
+    """
+    empty = torch.empty(0, dtype=torch.int64, device="cpu")
+    return torch.cat([empty, *(span.indices() for span in spans)])

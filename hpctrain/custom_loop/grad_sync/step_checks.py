@@ -1,4 +1,4 @@
-"""What an update must not begin with in a loop of one's own: it would drive the ranks apart."""
+"""Checks before `optimizer.step()` that keep the ranks' parameters equal and finite."""
 
 from __future__ import annotations
 
@@ -12,63 +12,65 @@ from hpctrain import torch_compat
 from hpctrain.custom_loop.ddp_guard import require_no_ddp
 from hpctrain.custom_loop.grad_sync.backward_hooks import Passes
 from hpctrain.custom_loop.grad_sync.reducer import AttachedModel
-from hpctrain.custom_loop.multi_optimizer import each
+from hpctrain.custom_loop.multi_optimizer import each, optimizer_params
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.transport.pinned_memory import HostCopy
 
 
-def require_ready(model: AttachedModel, passes: Passes) -> None:
-    """Refuse to update from gradients that the other ranks do not have. Local.
+def require_ready(reducer: AttachedModel, coordinator: Passes) -> None:
+    """Check that the gradients were averaged over all ranks before an optimizer applies them.
+
+    Local.
 
     Raises:
-        UsageError: says how the loop came there, and what to do.
+        UsageError: They were not, or a GradScaler is used that the exchange does not know about.
     """
-    if passes.unfinished:
+    if coordinator.unfinished:
         raise UsageError(
-            "the last backward pass was broken off by an exception, and this rank's gradients "
-            "are not those of the others; end all ranks and resume"
+            "the last backward pass was interrupted by an exception, so this rank's gradients "
+            "differ from the others'; end all ranks and resume"
         )
-    if model.open:
+    if reducer.open:
         raise UsageError(
-            "the last backward pass stood inside sync.accumulate(), so that its gradients are "
-            "this rank's own; put the last one of a step outside, or call sync.step()"
+            "the last backward pass ran inside sync.accumulate(), so its gradients are not "
+            "averaged; put the last one of a step outside, or call sync.step()"
         )
-    if not model.averaged and model.assigned_by_hand():
+    if not reducer.averaged and reducer.assigned_by_hand():
         raise UsageError(
-            "these gradients were assigned, not made by backward(), and are this rank's own; "
+            "these gradients were assigned, not made by backward(), and are not averaged; "
             "call sync.average_gradients() before optimizer.step()"
         )
-    if model.remembers and not model.knows_scale and inside_scaler():
+    if reducer.remembers and not reducer.knows_scale and inside_scaler():
         raise UsageError(
-            "this exchange holds gradients back for later steps, and must know by how much a "
-            "GradScaler scales them: hpctrain.attach(..., scaler=scaler)"
+            "this exchange keeps an error-feedback residual, and must know the GradScaler's loss "
+            "scale: hpctrain.attach(..., scaler=scaler)"
         )
 
 
 class FiniteOnly:
-    """Keeps inf and NaN in the averaged gradients out of a model's updates. Every method is local.
+    """Prevents optimizer steps with inf or NaN in the averaged gradients. All methods are local.
 
-    Optimizers that are fused leave such an update out by themselves on a GPU. The host hears of it
-    before the next one, and so waits for nothing that is still to be computed.
+    On a GPU, fused optimizers skip such a step on the device. The host reads the flag only before
+    the next step, so it never waits for work that is still queued.
 
     Args:
-        model: The model.
+        reducer: The gradient reducer of the model.
     """
 
-    def __init__(self, model: AttachedModel) -> None:
-        self._model = model
+    def __init__(self, reducer: AttachedModel) -> None:
+        self._model = reducer
         self._overflow: Tensor | None = None
-        """As `AttachedModel.overflow`, of the gradients that are used at present."""
+        """The device flag from `GradientReducer.non_finite_flag` for the current step."""
         self._heard: HostCopy | None = None
-        """The same, on its way to the host."""
+        """The asynchronous copy of that flag to the host."""
 
     def begin(self, optimizer: Any) -> None:
-        """An optimizer is about to update.
+        """Check the gradients before an optimizer step, or pass the check to a fused optimizer.
 
         Raises:
-            NonFinite: a gradient is inf or NaN, or one of the update before was.
+            NonFinite: A gradient of this step or of the previous one is inf or NaN.
         """
-        if self._model.averaged:  # else an optimizer before this one has used them
+        if self._model.averaged:  # else an earlier optimizer of this step has checked them
             self.require_last()
             self._overflow = None
             if inside_scaler():
@@ -78,58 +80,52 @@ class FiniteOnly:
                 self._heard = HostCopy(self._overflow)
             elif not self._model.is_finite():
                 raise NonFinite(
-                    "a gradient is inf or NaN; nothing was updated. Lower the step size or clip"
+                    "a gradient is inf or NaN; nothing was updated. Lower the learning rate or clip"
                 )
         if self._overflow is not None:
-            optimizer.found_inf = self._overflow  # as a GradScaler tells it
+            optimizer.found_inf = self._overflow  # the attribute that a GradScaler sets
 
     def end(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        """Hook: it has updated, or was told to."""
+        """Remove the `found_inf` flag from the optimizer after its step."""
         if self._overflow is not None:
             vars(optimizer).pop("found_inf", None)
 
     def require_last(self) -> None:
-        """Refuse to go on where the last update was left out.
-
-        Raises:
-            NonFinite: it was.
-        """
-        heard, self._heard = self._heard, None
-        if heard is not None and heard.read():
+        """Raise `NonFinite` if the GPU skipped the previous update because of inf or NaN."""
+        host_flag, self._heard = self._heard, None
+        if host_flag is not None and host_flag.read():
             raise NonFinite(
-                "a gradient of the last update was inf or NaN; the GPU has left that update out. "
-                "Lower the step size or clip"
+                "a gradient of the last update was inf or NaN; the GPU has skipped that update. "
+                "Lower the learning rate or clip"
             )
 
     def _leaves_out(self) -> bool:
+        """Return True if all optimizers can skip a non-finite step on the GPU by themselves."""
         on_gpu = self._model.inside is None and self._model.flat.grads_P.is_cuda
-        return on_gpu and all(
-            map(torch_compat.can_skip_step_on_device, each(self._model.optimizer))
-        )
+        optimizers = each(self._model.optimizer)
+        return on_gpu and all(map(torch_compat.can_skip_step_on_device, optimizers))
 
 
 def inside_scaler() -> bool:
-    """Whether a GradScaler that scales is calling. Local."""
+    """Return True if an enabled `GradScaler` is on the call stack. Local."""
     frame = inspect.currentframe()
-    while frame is not None and not frame.f_code.co_filename.endswith(
-        torch_compat.GRAD_SCALER_FILE
-    ):
+    while frame and not frame.f_code.co_filename.endswith(torch_compat.GRAD_SCALER_FILE):
         frame = frame.f_back
     return frame is not None and bool(frame.f_locals["self"].is_enabled())
 
 
 def require_own(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Refuse an optimiser of other parameters, and a model whose gradients DDP sums. Local.
+    """Check that the model has no DDP wrapper and owns all of the optimizer's parameters. Local.
 
     Raises:
-        UsageError: says how many they are, or what to give instead.
+        UsageError: The message says what to pass instead.
     """
     require_no_ddp(model)
-    known = {id(parameter) for parameter in model.parameters()}
-    strangers = [p for g in optimizer.param_groups for p in g["params"] if id(p) not in known]
-    if strangers:
+    model_ids = {id(parameter) for parameter in model.parameters()}
+    foreign = [p for p in optimizer_params(optimizer) if id(p) not in model_ids]
+    if foreign:
         raise UsageError(
-            f"the optimizer holds {len(strangers)} parameter(s) that the model does not have; "
+            f"the optimizer holds {len(foreign)} parameter(s) that the model does not have; "
             "make it from model.parameters(), or attach all models that it updates as one, "
             "nn.ModuleList([one, other])"
         )

@@ -1,4 +1,4 @@
-"""Gradients that an exchange cannot hold: of complex and of sparse parameters, and of new ones."""
+"""Averages gradients outside the exchange's buckets: those of complex, sparse or new parameters."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from hpctrain.transport.communicator import Communicator
 
 
 def mean_gradient(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
-    """Collective. The sum over ranks of a parameter's `.grad`, None being 0, by `divisor`."""
+    """Return a parameter's `.grad` summed over ranks and divided by `divisor`. Collective.
+
+    A gradient of None counts as zero.
+    """
     total = torch.zeros(parameter.shape, dtype=_summable(parameter), device="cpu")
     if parameter.grad is not None:
         total.copy_(parameter.grad.detach())
@@ -20,12 +23,15 @@ def mean_gradient(comm: Communicator, parameter: nn.Parameter, divisor: int) -> 
 
 
 def mean_rows(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:
-    """Collective. As `mean_gradient`, of sparse ones: the union of all ranks' rows."""
+    """Return a sparse `.grad` summed over ranks and divided by `divisor`. Collective.
+
+    The rows are all-gathered, so the result has the union of all ranks' rows.
+    """
     rows = torch.empty(0, dtype=torch.int64, device="cpu")
     values = torch.empty(0, *parameter.shape[1:], dtype=_summable(parameter), device="cpu")
     if parameter.grad is not None:
-        own = parameter.grad.detach().coalesce().cpu()
-        rows, values = own.indices()[0], own.values().to(values.dtype)
+        local = parameter.grad.detach().coalesce().cpu()
+        rows, values = local.indices()[0], local.values().to(values.dtype)
     all_rows = b"".join(comm.allgather_bytes(rows.numpy().tobytes()))
     all_values = b"".join(comm.allgather_bytes(values.numpy().tobytes()))
     rows = torch.from_numpy(np.frombuffer(all_rows, np.int64).copy())
@@ -40,10 +46,13 @@ def mean_rows(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tens
 
 
 def entries(gradient: Tensor) -> Tensor:
-    """All stored numbers of a gradient: of a sparse one its rows, of a complex one pairs. Local."""
+    """Return a gradient's stored values as a dense real tensor. Local.
+
+    A sparse gradient gives its nonzero rows, and a complex one gives (..., 2) pairs.
+    """
     return as_real(gradient.coalesce().values() if gradient.is_sparse else gradient)
 
 
 def _summable(parameter: nn.Parameter) -> torch.dtype:
-    """NumPy does not know bfloat16, and MPI neither half format."""
+    """Return the dtype to reduce in, at least float32: NumPy lacks bfloat16 and MPI both halves."""
     return torch.promote_types(parameter.dtype, torch.float32)

@@ -1,1 +1,9 @@
-"""TODO."""
+"""`DataLoader` wrappers that track their position, so that a run can resume inside an epoch.
+
+`base.py` counts epochs and batches for both kinds of loader:
+
+- `distributed.py` is the result of `hpctrain.share(loader)`. It splits every batch across the
+  ranks, and `rank_reader.py` loads this rank's part.
+- `resumable.py` instruments a loader that the script passes to `track` and shards itself.
+  `sampler_state.py` replays its sampler.
+"""

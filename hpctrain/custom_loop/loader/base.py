@@ -1,4 +1,4 @@
-"""How far a loop is in a loader's batches, over all starts of its script."""
+"""Base class of the loaders whose position (epoch and batch) is saved in checkpoints."""
 
 from __future__ import annotations
 
@@ -19,79 +19,91 @@ from hpctrain.custom_loop.resume.loop_source_analysis import LoopSource
 
 
 class TrackedLoader(ABC):
-    """Counts the passes over a loader; a continued one begins where the last start left it."""
+    """Tracks a loop's position in a data loader, so that a resumed run continues at the next batch.
+
+    A pass is one iteration over the loader, usually an epoch. A resumed script runs from its first
+    line again: the passes that it had completed yield nothing, and the interrupted one starts at
+    the saved batch.
+    """
 
     _together = 1
-    """Batches of the given loader in one of this."""
+    """Number of the wrapped loader's batches that make up one batch of this loader."""
 
     _name = "the loader"
-    """What warnings call it."""
+    """The loader's name in warnings."""
 
     def __init__(self) -> None:
         self.passes = 0
-        """How often it was iterated."""
+        """Number of completed passes over the loader, including those before a resume."""
         self._taken = 0
-        """Batches of the given loader that were taken in this pass."""
+        """Number of the wrapped loader's batches that were consumed in the current pass."""
         self.batches = self.samples = 0
-        """Taken over all passes, and samples over all ranks."""
+        """Batches consumed in all passes, and their samples summed over all ranks."""
         self.between: Callable[[], None] | None = None
-        """Called before each batch, when everything of the one before is done."""
+        """Called before each batch, when all work on the previous one is done."""
         self.warn: Callable[[str, str], None] = lambda category, text: None
         """Reports what differs after a resume; `track` sets it to `ResumeWarnings.warn`."""
         self.skip = 0
-        """So many passes were done before this start: they are empty now."""
+        """Passes that were completed before the resume; they now yield nothing."""
         self.is_finished = False
-        """Whether training ended early in a previous start, so that all passes are empty."""
+        """True if training ended early in a previous attempt, so that all passes are empty."""
         self.done = 0
-        """Passes that the script's loop has made in its present number."""
+        """Passes completed in the current iteration of the `epochs` or `steps` loop."""
         self._looks: list[int] = []
-        """Where passes begin and end to be left after a batch, as by `next(iter(loader))`."""
+        """Alternating start and stop indices of the passes that were left after one batch.
+
+        Such a pass is a peek, as by `next(iter(loader))`.
+        """
         self.counts = True
-        """Whether this pass is one of them: not if it began before, or inside that of another."""
+        """True if the current pass began in the current iteration, and so counts for it."""
         self.in_use = False
-        """Whether the loop still needs its last batch: a continued one gets it once more."""
+        """True if the loop still needs its last batch, which is then repeated after a resume."""
         self.ahead = 0
-        """So many batches has the loop taken and not trained on, whenever it asks for one."""
+        """Batches that the loop has fetched but not trained on whenever it requests another."""
         self._goes_on = False
-        """Whether the next pass begins at `batch`."""
+        """True if the next pass resumes at `batch` instead of starting from the beginning."""
         self._began: Any = None
-        """What a continued script needs of the beginning of the pass under way."""
+        """The state at the start of the current pass, from which a resume replays its order."""
         self._reader: object | None = None
-        """Of the pass under way."""
+        """Token that identifies the running training iterator; None between passes."""
         self._endless = False
-        """Whether an iterator that outlives the numbers of the script's loop reads the passes."""
+        """True if an endless iterator, which outlives the loop's iterations, reads the passes."""
         # A reference cycle would keep the loader's worker processes alive.
         self._warn = partial(TrackedLoader._warn_by_name, weakref.proxy(self))
         self._loop_source = LoopSource(self._warn)
 
     def _watch(self, loader: Any, ranks: int) -> None:
-        """Take the fingerprint of the `DataLoader`; a subclass calls this when it is set up."""
+        """Set up the fingerprint and `set_epoch` tracking; subclasses call it in `__init__`."""
         self._fingerprint = LoaderFingerprint(loader, self._given_length(), ranks, self._warn)
         self._epochs = SamplerEpochs(loader, self._warn)
 
     def _given_length(self) -> int | None:
-        """Return the length of the given loader, if it has one."""
+        """Return the length of the wrapped `DataLoader`, or None if it has none."""
         return self.length
 
     def _warn_by_name(self, category: str, text: str) -> None:
+        """Emit a resume warning that starts with the loader's name."""
         self.warn(category, f"{self._name} {text}")
 
     @abstractmethod
     def __len__(self) -> int:
-        """Batches in a pass."""
+        """Return the number of batches in one pass."""
 
     @abstractmethod
-    def _batches(self, done: int) -> Iterator[tuple[Any, int]]:
-        """Of a pass, after `done` given ones: (batch, samples of all ranks)."""
+    def _batches(self, start: int) -> Iterator[tuple[Any, int]]:
+        """Yield (batch, global sample count) for one pass, skipping `start` wrapped batches."""
 
     @property
     def batch(self) -> int:
-        """Batches taken in this pass, over all starts. Local."""
+        """Number of batches consumed in the current epoch, including those before a resume.
+
+        Local.
+        """
         return -(-self._taken // self._together)
 
     @property
     def first_batch(self) -> int:
-        """The index in its epoch of the first batch that a new loop over the loader gets. Local.
+        """Index within the epoch of the first batch that a new loop over the loader gets. Local.
 
         It is 0 except in a resumed epoch, so `enumerate(loader, loader.first_batch)` counts as an
         uninterrupted run does.
@@ -100,7 +112,7 @@ class TrackedLoader(ABC):
 
     @property
     def length(self) -> int | None:
-        """As `len`; None where that is unknown. Local."""
+        """Number of batches in an epoch, or None if the loader has no length. Local."""
         try:
             return len(self)
         except (TypeError, NotImplementedError):
@@ -108,21 +120,21 @@ class TrackedLoader(ABC):
 
     @property
     def at_end(self) -> bool:
-        """Whether this pass has given its last batch, as far as that is known. Local."""
+        """True if the current pass is known to have yielded its last batch. Local."""
         return self.length is not None and self.batch >= self.length
 
     @property
     def is_read(self) -> bool:
-        """Whether a loop is in the middle of a pass. Local."""
+        """True while a training loop is in the middle of a pass over the loader. Local."""
         return self._reader is not None
 
     def begin_number(self) -> None:
-        """Note that a loop over `epochs` or `steps` begins its next number. Local."""
+        """Record that a loop over `epochs` or `steps` starts its next iteration. Local."""
         if not self._goes_on:
             self._endless = self.is_read
 
     def _note_iter(self, loader: object) -> None:
-        """Note that the script calls `iter(loader)`; only `__iter__` itself may call this."""
+        """Inspect the script's call of `iter(loader)`; must be called directly by `__iter__`."""
         if self.between is None or not torch.is_grad_enabled():
             return
         self._loop_source.check_iter(sys._getframe(2), loader)
@@ -131,13 +143,15 @@ class TrackedLoader(ABC):
             self._endless, self.skip = True, 0
 
     def _train(self) -> Iterator[Any]:
-        """The batches of a pass that are still to be trained on."""
+        """Yield the batches of the next pass that have not been trained on yet."""
         if self.is_finished:
             return
         if self.skip:
-            looked = bisect(self._looks, self.passes - self.skip) % 2
+            was_peek = bisect(self._looks, self.passes - self.skip) % 2
             self.skip -= 1
-            if looked:  # the script stands on that batch; what it does with it is taken back
+            if (
+                was_peek
+            ):  # the script needs that batch again; the restore undoes what it does with it
                 yield from self._look()
             return
         self.leave()
@@ -146,28 +160,28 @@ class TrackedLoader(ABC):
         else:
             self._epochs.begin_pass(endless=self._endless)
         self._goes_on = False
-        own = self._reader = object()
+        reader = self._reader = object()
         try:
             yield from self._pass()
         finally:
-            if self._reader is own:
+            if self._reader is reader:
                 self._reader = None
 
-    def follow(self, between: Callable[[], None] | None) -> None:
-        """Local. Call this before each batch from now on; None: nothing is tracked any more."""
-        self.between = between
+    def follow(self, callback: Callable[[], None] | None) -> None:
+        """Start tracking, with `callback` called before each batch; None stops tracking. Local."""
+        self.between = callback
 
     def _look(self) -> Iterator[Any]:
-        """The first batch of a pass that counts for nothing."""
-        return (found for found, _ in islice(self._batches(0), 1))
+        """Yield the first batch of a pass without advancing the loader's position."""
+        return (batch for batch, _ in islice(self._batches(0), 1))
 
     def leave(self) -> None:
-        """Local. The loop will ask no more for this pass, even if its iterator is still there."""
+        """End the current pass early, even though its iterator may still exist. Local."""
         self._reader = None
         self.end_left_pass()
 
     def end_left_pass(self) -> None:
-        """Local. A pass that its loop left before the end is over: the next one begins anew."""
+        """Count a pass that the loop broke out of as finished, so the next starts afresh. Local."""
         if self._taken and not self.is_read and not self._goes_on:
             if self.batch == 1:
                 if self._looks[-1:] == [self.passes]:
@@ -178,6 +192,7 @@ class TrackedLoader(ABC):
             self._end_pass()
 
     def _pass(self) -> Iterator[Any]:
+        """Yield the rest of the current pass, with the callback before each batch, and count it."""
         batches, is_first = self._batches(self._taken), True
         while True:
             if self.between is not None:
@@ -185,17 +200,18 @@ class TrackedLoader(ABC):
                 if is_first:
                     self._loop_source.check_next(sys._getframe())
             is_first = False
-            part = next(batches, None)
-            if part is None:
+            item = next(batches, None)
+            if item is None:
                 break
-            found, samples = part
+            batch, samples = item
             self._taken += self._together
             self.batches += 1
             self.samples += samples
-            yield found
+            yield batch
         self._end_pass()
 
     def _end_pass(self) -> None:
+        """Count the current pass as completed and reset the position within it."""
         self.passes, self._taken = self.passes + 1, 0
         self.done += self.counts
         self._endless |= not self.counts
@@ -203,7 +219,7 @@ class TrackedLoader(ABC):
         self._fingerprint.end_pass()
 
     def state_dict(self) -> dict[str, Any]:
-        """Where the next batch comes from. Local."""
+        """Return the loader's position (pass and batch) for a checkpoint. Local."""
         return {
             "passes": self.passes,
             "done": self.done,
@@ -217,7 +233,7 @@ class TrackedLoader(ABC):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Local. The next pass begins where the state was taken."""
+        """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
         self.passes, self.done, self._looks = state["passes"], state["done"], state["looks"]
         self.batches, self.samples = state["batches"], state["samples"]
         self._taken, self._goes_on = state["taken"], True
@@ -225,6 +241,6 @@ class TrackedLoader(ABC):
         self._epochs.load(state.get("epochs", {}))
 
     def _compare(self, state: dict[str, Any]) -> None:
-        """Warn of changes since the checkpoint, and convert the position to a new batch size."""
+        """Warn if the loader has changed, and convert the position to a new batch size."""
         if "fingerprint" in state:  # older checkpoints have none
             self._taken = self._fingerprint.resume(state["fingerprint"], self._taken)

@@ -1,13 +1,12 @@
-"""The batches of a `DataLoader` of one's own, divided over the ranks: `hpctrain.share(loader)`.
+"""The loader behind `hpctrain.share(loader)`, which splits every batch across the ranks.
 
-Rank 0 draws the batches, by whatever sampler the loader has, and tells the others; every rank loads
-its part of each. So all ranks together see what one process would have seen, in the same order,
-however many they are. Random transforms follow from a sample's place in that order, not from the
+Rank 0 draws the batches' indices with the loader's own sampler and broadcasts them, and every rank
+loads its part of each batch. Together the ranks see what a single process would, in the same order,
+at any world size. Random transforms are seeded by a sample's position in that order, not by the
 process that loads it.
 
-torch's `update_bn(loader, model)`, which reads data for the statistics of a model that is there.
-
-With a shared loader each rank would get those of its own samples.
+Inside torch's `update_bn(loader, model)`, batch normalization is synchronized across ranks.
+Otherwise each rank would compute the running statistics of its own samples only.
 """
 
 from __future__ import annotations
@@ -27,23 +26,12 @@ import numpy as np
 import torch
 from torch import nn
 from torch.optim.swa_utils import update_bn
-from torch.utils.data import (
-    DataLoader,
-    Dataset,
-    DistributedSampler,
-    IterableDataset,
-    Subset,
-)
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Subset
 
 from hpctrain.custom_loop.collectives import all_equal, from_root
+from hpctrain.custom_loop.loader import rank_reader
 from hpctrain.custom_loop.loader.base import TrackedLoader
 from hpctrain.custom_loop.loader.fingerprint import KEPT_INDICES
-from hpctrain.custom_loop.loader.rank_reader import (
-    Asked,
-    batches_of,
-    goes_its_own_way,
-    reading_part,
-)
 from hpctrain.custom_loop.loader.sampler_state import in_blocks
 from hpctrain.data.stateless_rng import Purpose, sample_bits
 from hpctrain.errors import UsageError
@@ -56,15 +44,15 @@ _CODE = inspect.unwrap(update_bn).__code__
 
 @dataclass
 class SampleCount:
-    """How many this rank has in a batch, as layers ask that see those of all ranks."""
+    """This rank's weight in synchronized batch normalization during `update_bn`."""
 
     factor: float = 0.0
     pending: float = 1.0
-    """There is no backward pass."""
+    """Always 1, because `update_bn` runs no backward pass."""
 
 
 def normalised_model() -> nn.Module | None:
-    """Local. The model for which `update_bn` is reading; None where that does not run."""
+    """Return the model of a running `torch.optim.swa_utils.update_bn` call, or None. Local."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code is not _CODE:
         frame = frame.f_back
@@ -72,24 +60,24 @@ def normalised_model() -> nn.Module | None:
 
 
 _AHEAD = 64
-"""Batches that rank 0 draws and tells at a time, while all ranks take as many."""
+"""Number of training batches whose indices rank 0 draws and broadcasts at a time."""
 _Counts = tuple[int, int, tuple[int, list[Any]]]
-"""A batch's samples on this rank and on all ranks, and its entry for the fingerprint."""
+"""A batch's local and global sample counts, and its entry for the loader fingerprint."""
 
 
 class SharedLoader(TrackedLoader):
-    """A `DataLoader` of which each rank has its part of every batch; made by `share`.
+    """A `DataLoader` wrapper that yields this rank's part of every batch; returned by `share`.
 
-    What it does not know it asks the given loader, such as `dataset` or `sampler`.
+    Attributes that it does not have, such as `dataset` or `sampler`, come from the wrapped loader.
 
     Args:
-        loader: The loader, the same on all ranks.
-        comm: The ranks.
-        per_rank: Whether the loader's batch size is that of each rank.
-        weigh: Hears before each batch how much this rank's mean loss counts; 1 where all ranks have
-            as many samples.
-        begin: Called before the first batch of a pass, with whether it trains: then all ranks come
-            there.
+        loader: The `DataLoader`, identical on all ranks.
+        comm: The communicator.
+        per_rank: Treat the loader's batch size as the per-rank batch size.
+        set_weight: Called before each batch with the weight of this rank's mean loss, which is 1 if
+            all ranks have equally many samples.
+        on_start: Called before the first batch of a pass, with True for a training pass. All ranks
+            reach that call in a training pass.
     """
 
     def __init__(
@@ -106,185 +94,194 @@ class SharedLoader(TrackedLoader):
         if loader.num_workers:
             require_short_tmpdir()
         _require_same_split(loader.dataset, comm)
-        self._given, self._comm, self._weigh = loader, comm.duplicate(), weigh
+        self._wrapped, self._comm, self._weigh = loader, comm.duplicate(), weigh
         self._begins, self._factor = begin, 1.0
         self._together = comm.size if per_rank else 1
         self._seed = int(from_root(comm, torch.initial_seed() % 2**63, "the seed"))
-        self._asked = Asked()
-        self._own_way = goes_its_own_way(loader)
+        self._asked = rank_reader.Asked()
+        self._own_way = rank_reader.goes_its_own_way(loader)
         if self._own_way and self.length is None:
             raise UsageError(
-                f"{type(loader).__name__} goes over its data in a way of its own, and its sampler "
+                f"{type(loader).__name__} overrides how it iterates over its data, and its sampler "
                 "does not say how many batches there are; give the sampler a __len__"
             )
-        self._loader = reading_part(loader, self._asked, self._seed)
+        self._loader = rank_reader.reading_part(loader, self._asked, self._seed)
         self._watch(loader, comm.size)
 
     def __len__(self) -> int:
-        """Batches of all ranks together in a pass."""
-        assert self._given.batch_sampler is not None
-        return -(-len(self._given.batch_sampler) // self._together)  # type: ignore[arg-type]
+        """Return the number of global batches in an epoch."""
+        assert self._wrapped.batch_sampler is not None
+        return -(-len(self._wrapped.batch_sampler) // self._together)  # type: ignore[arg-type]
 
     def _given_length(self) -> int | None:
-        return None if self.length is None else len(self._given.batch_sampler)  # type: ignore[arg-type]
+        return None if self.length is None else len(self._wrapped.batch_sampler)  # type: ignore[arg-type]
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.__dict__["_given"], name)
+        return getattr(self.__dict__["_wrapped"], name)
 
     def __iter__(self) -> Iterator[Any]:
-        """Collective. This rank's part of each batch.
+        """Iterate over this rank's part of each batch. Collective.
 
-        Where gradients are off, as in an evaluation, every sample comes once, so that ranks may
-        have different numbers of batches; such a pass counts for nothing, also inside another one.
+        With gradients disabled, as in validation, every sample is yielded exactly once, so ranks
+        may get different numbers of batches. Such a pass does not advance the loader's position,
+        even inside a training pass.
         """
         self._note_iter(self)
         return self._read(trains=torch.is_grad_enabled())
 
     def _read(self, *, trains: bool) -> Iterator[Any]:
+        """Yield the batches of a training pass, a validation pass or an `update_bn` pass."""
         if self._comm.size > 1 and (model := normalised_model()) is not None:
             yield from self._normalise(model)
             return
         self._begins(trains)
-        evaluated = (found for found, _ in self._batches(0, trains=False))
+        evaluated = (batch for batch, _ in self._batches(0, trains=False))
         yield from self._train() if trains else evaluated
 
     def _normalise(self, model: nn.Module) -> Iterator[Any]:
-        """A pass for the statistics of batch normalisation, which counts for nothing else.
+        """Yield the batches of an `update_bn` pass, with batch normalization synchronized.
 
-        The layers see the whole batch while each rank has its part: all get what one process gets.
+        All ranks get the running statistics of a single process. The loader's position is
+        unchanged.
         """
         from hpctrain.models.sync_batchnorm import sync_batch_norms
 
-        before, samples = self._factor, SampleCount()
-        undo = sync_batch_norms(model, self._comm, samples)
+        before, weights = self._factor, SampleCount()
+        undo = sync_batch_norms(model, self._comm, weights)
         try:
-            for found, _ in self._batches(0):  # which tells it to layers that see it anyway
-                samples.factor = self._factor
-                yield found
+            for batch, _ in self._batches(0):  # which also updates layers that were synced before
+                weights.factor = self._factor
+                yield batch
         finally:
             undo()
             self._tell(before)
 
-    def _tell(self, factor: float) -> None:
-        self._factor = factor
-        self._weigh(factor)
+    def _tell(self, weight: float) -> None:
+        """Store this rank's loss weight for the next batch, and pass it to `set_weight`."""
+        self._factor = weight
+        self._weigh(weight)
 
-    def _batches(self, done: int, *, trains: bool = True) -> Iterator[tuple[Any, int]]:
-        """Collective."""
-        counts: deque[_Counts] = deque()
-        asked: Iterable[Any] = self._mine(done, trains, counts)
-        records = trains and self.is_read and done == self._taken
+    def _batches(self, start: int, *, trains: bool = True) -> Iterator[tuple[Any, int]]:
+        """Yield (local batch, global sample count), skipping `start` wrapped batches.
+
+        Collective.
+        """
+        infos: deque[_Counts] = deque()
+        requests: Iterable[Any] = self._mine(start, trains, infos)
+        is_tracked = trains and self.is_read and start == self._taken
         if self._own_way:
-            asked = list(asked)  # it may fetch in a thread, where ranks cannot agree
-        self._asked.batches = asked
-        self._asked.thread = None if self._given.num_workers else get_ident()
-        for found in batches_of(self._loader):
-            self._require_as_asked(bool(counts))
-            mine, whole, last = counts.popleft()
-            if records:
+            requests = list(requests)  # broadcast now: the loader may fetch in another thread
+        self._asked.batches = requests
+        self._asked.thread = None if self._wrapped.num_workers else get_ident()
+        for batch in rank_reader.batches_of(self._loader):
+            self._require_as_asked(bool(infos))
+            num_local, num_global, last = infos.popleft()
+            if is_tracked:
                 self._fingerprint.last = last
             if trains:
-                self._tell(mine * self._comm.size / whole)
-            yield found, whole
-        self._require_as_asked(not counts)
+                self._tell(num_local * self._comm.size / num_global)
+            yield batch, num_global
+        self._require_as_asked(not infos)
         if trains:
             self._tell(1.0)
 
-    def _require_as_asked(self, fits: bool) -> None:
-        """Local.
+    def _require_as_asked(self, counts_match: bool) -> None:
+        """Check that a `DataLoader` subclass has yielded exactly the requested batches. Local.
 
         Raises:
-            UsageError: a loader with an `__iter__` of its own gives other batches than it was to.
+            UsageError: It read them in another thread, or the batch counts do not match.
         """
-        name = type(self._given).__name__
+        name = type(self._wrapped).__name__
         if self._asked.refused:
             raise UsageError(
                 f"{name} reads its data in a thread, whose random transforms would disturb the "
-                "loop's own numbers; give it num_workers=1 or more"
+                "loop's RNG; give it num_workers=1 or more"
             )
-        if not fits:
+        if not counts_match:
             raise UsageError(
-                f"{name} goes over its data in a way of its own, and gives more or fewer batches "
+                f"{name} overrides how it iterates over its data, and yields more or fewer batches "
                 "than its sampler: share(loader) cannot tell whose samples they are. Give it a "
                 f"plain DataLoader, and do in the loop what {name} does"
             )
 
     def state_dict(self) -> dict[str, Any]:
-        """As everywhere, for any number of ranks. Local."""
-        own = self._own_generator()
-        began = own.get_state() if own is not None and self._began is None else self._began
-        return super().state_dict() | {"seed": self._seed, "sampler": began}
+        """Return the position and the sampler's RNG state, valid for any world size. Local."""
+        rng = self._own_generator()
+        rng_state = rng.get_state() if rng is not None and self._began is None else self._began
+        return super().state_dict() | {"seed": self._seed, "sampler": rng_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Local. The next pass begins where the state was taken."""
-        # Older folders count batches of as many ranks as they had.
+        """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
+        # Older checkpoints count global batches of their world size.
         older = {"done": state["passes"], "taken": state.get("batch", 0) * self._together}
-        # They know looks before the first loop, and count those.
-        looks = state.get("looks", 0)
-        looks = [0, looks][: 2 * bool(looks)] if isinstance(looks, int) else looks
-        super().load_state_dict(older | state | {"looks": looks})
+        # They store only the number of peeks before the first loop.
+        peeks = state.get("looks", 0)
+        peeks = [0, peeks][: 2 * bool(peeks)] if isinstance(peeks, int) else peeks
+        super().load_state_dict(older | state | {"looks": peeks})
         self._seed, self._began = state["seed"], state["sampler"]
         self._compare(state)
 
     def _mine(
-        self, done: int, trains: bool, counts: deque[_Counts]
+        self, consumed: int, training: bool, infos: deque[_Counts]
     ) -> Iterator[list[tuple[Any, int]]]:
-        """Collective. This rank's samples of each batch, each with its random bits."""
-        drawn = self._drawn(trains)
-        if done:
-            drawn = self._fingerprint.checked(drawn)
-        place = sum(len(batch) for batch in islice(drawn, done))
-        while together := list(islice(drawn, self._together)):
-            batch = [index for one in together for index in one]
-            places = np.arange(place, place + len(batch))
-            place += len(batch)
-            done += len(together)
-            start, stop = shard_bounds(len(batch), self._comm.rank, self._comm.size)
-            if start == stop and not trains:
-                continue
-            counts.append((stop - start, len(batch), (done, together[-1][:KEPT_INDICES])))
-            # A rank without samples keeps in step with one that does not count.
-            own = slice(start, stop) if start < stop else slice(0, 1)
-            bits = sample_bits(Purpose.AUGMENT, self._seed, self.passes, places[own])
-            yield list(zip(batch[own], bits.tolist(), strict=True))
+        """Yield this rank's (sample index, transform seed) pairs for each batch. Collective.
 
-    def _drawn(self, trains: bool) -> Iterator[list[Any]]:
-        """Collective. The given loader's batches, as rank 0's sampler gives them.
-
-        Those of an evaluation are told all at once: ranks take different numbers of them, and one
-        that leaves it early does not come to tell more.
+        Also appends each batch's `_BatchInfo` to `infos`.
         """
-        ahead = self._together * (_AHEAD if trains else max(_AHEAD, (self.length or 0) + 1))
-        blocks, ends = in_blocks(self._order(), ahead, self._seed, self.passes), False
-        while not ends:
-            drawn = [] if self._comm.rank else next(blocks)
-            told = [len(drawn) < ahead, drawn]
-            ends, drawn = from_root(self._comm, told, "a sampler's index")
-            yield from drawn
+        batches = self._drawn(training)
+        if consumed:
+            batches = self._fingerprint.checked(batches)
+        offset = sum(len(batch) for batch in islice(batches, consumed))
+        while group := list(islice(batches, self._together)):
+            batch = [index for indices in group for index in indices]
+            positions = np.arange(offset, offset + len(batch))
+            offset += len(batch)
+            consumed += len(group)
+            start, stop = shard_bounds(len(batch), self._comm.rank, self._comm.size)
+            if start == stop and not training:
+                continue
+            infos.append((stop - start, len(batch), (consumed, group[-1][:KEPT_INDICES])))
+            # A rank without samples gets one padding sample of weight 0, to join all collectives.
+            local = slice(start, stop) if start < stop else slice(0, 1)
+            bits = sample_bits(Purpose.AUGMENT, self._seed, self.passes, positions[local])
+            yield list(zip(batch[local], bits.tolist(), strict=True))
+
+    def _drawn(self, training: bool) -> Iterator[list[Any]]:
+        """Yield the index batches that rank 0's sampler draws, on all ranks. Collective.
+
+        A validation pass is broadcast all at once: ranks consume different numbers of its batches,
+        and one that leaves early would miss a later broadcast.
+        """
+        size = self._together * (_AHEAD if training else max(_AHEAD, (self.length or 0) + 1))
+        blocks, is_last = in_blocks(self._order(), size, self._seed, self.passes), False
+        while not is_last:
+            block = [] if self._comm.rank else next(blocks)
+            is_last, block = from_root(self._comm, [len(block) < size, block], "a sampler's index")
+            yield from block
 
     def _order(self) -> Iterator[list[Any]]:
-        """Rank 0. The sampler's batches; its own generator stands where the pass began."""
-        if (own := self._own_generator()) is not None:
+        """Yield the sampler's index batches on rank 0, from the RNG state of the pass's start."""
+        if (generator := self._own_generator()) is not None:
             if self._began is None:
-                self._began = own.get_state()
-            own.set_state(self._began)
-        assert self._given.batch_sampler is not None
-        yield from map(list, self._given.batch_sampler)
+                self._began = generator.get_state()
+            generator.set_state(self._began)
+        assert self._wrapped.batch_sampler is not None
+        yield from map(list, self._wrapped.batch_sampler)
 
     def _own_generator(self) -> torch.Generator | None:
-        """What the sampler draws from, where that is not torch's global generator. Local."""
-        batches = self._given.batch_sampler
-        for place in (batches, getattr(batches, "sampler", None), self._given):
-            if isinstance(found := getattr(place, "generator", None), torch.Generator):
-                return found
+        """Return the sampler's `torch.Generator`, or None if it uses the global RNG. Local."""
+        batches = self._wrapped.batch_sampler
+        for owner in (batches, getattr(batches, "sampler", None), self._wrapped):
+            if isinstance(generator := getattr(owner, "generator", None), torch.Generator):
+                return generator
         return None
 
 
 def _require_divisible(loader: DataLoader[Any]) -> None:
-    """Refuse a loader whose batches cannot be divided. Local.
+    """Check that the loader's batches can be split across ranks. Local.
 
     Raises:
-        UsageError: with what to do.
+        UsageError: They cannot. The message says what to change.
     """
     if not isinstance(loader, DataLoader):
         raise UsageError(f"share takes a torch DataLoader; got a {type(loader).__name__}")
@@ -304,10 +301,10 @@ def _require_divisible(loader: DataLoader[Any]) -> None:
 
 
 def _require_same_split(dataset: Dataset[Any], comm: Communicator) -> None:
-    """Refuse parts of a data set that are others on each rank. Collective.
+    """Check that a `Subset`, as from `random_split`, has the same indices on all ranks. Collective.
 
     Raises:
-        UsageError: with what to do.
+        UsageError: The indices differ.
     """
     digest = hashlib.blake2b(digest_size=16)
     while isinstance(dataset, Subset):

@@ -1,4 +1,4 @@
-"""What a checkpoint keeps of a loader's setup and order, and how a later job compares it."""
+"""Detects that a loader's sizes or sample order have changed between a checkpoint and a resume."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from hpctrain.custom_loop.collectives import fingerprint
 from hpctrain.data.nested_batch import tensors_of
 
 KEPT_INDICES = 8
-"""How many sample indices of a batch are kept."""
+"""Number of leading sample indices of a batch that the fingerprint stores."""
 _WORDS = {"batch size": "batch size", "samples": "data set length", "batches": "number of batches"}
 
 
 class LoaderFingerprint:
-    """Names what differs between a loader and the one that a checkpoint was saved with. Local.
+    """Warns if a loader differs from the one that a checkpoint was saved with. Local.
 
-    The sizes are those at the call of `track`, so a script may change them as it trains.
+    The sizes are recorded when `track` is called, so a script may change them during training.
 
     Args:
         loader: The `DataLoader`.
-        batches: Its length, if it has one.
+        batches: Its length, or None.
         ranks: The world size.
-        warn: Takes a category and what to say about the loader.
+        warn: Called with a warning's category and a text about the loader.
     """
 
     def __init__(
@@ -42,76 +42,76 @@ class LoaderFingerprint:
         self._sizes = {"batch size": size, "samples": samples, "batches": batches}
         self._ranks, self._warn = ranks, warn
         self.last: tuple[int, Sequence[Any]] | None = None
-        """The number of the last batch in this pass, counted from 1, and its first indices."""
+        """The 1-based number of the latest batch of this pass, and its first sample indices."""
         self._first: str | None = None
-        """A hash of the first batch of a stream in this pass."""
+        """Hash of the first batch of this pass, for an `IterableDataset`."""
 
     def state(self) -> dict[str, Any]:
-        """Return the fingerprint, for a checkpoint."""
+        """Return the loader's sizes and order samples, for a checkpoint."""
         last = None
         if self.last is not None and (indices := _integers(self.last[1])):
             last = [self.last[0], indices]
         return self._sizes | {"ranks": self._ranks, "last": last, "first": self._first}
 
-    def resume(self, saved: dict[str, Any], taken: int) -> int:
-        """Compare the sizes, and return the number of batches after which the pass continues.
+    def resume(self, saved: dict[str, Any], consumed: int) -> int:
+        """Warn about changed sizes, and return the number of batches to skip in the resumed pass.
 
         Args:
             saved: The fingerprint in the checkpoint.
-            taken: How many batches the earlier job took from this pass.
+            consumed: The number of batches that the previous attempt consumed in this pass.
         """
         now = self._sizes
         changed = [key for key in now if saved[key] and now[key] and saved[key] != now[key]]
         if not changed:
             self.last, self._first = saved["last"], saved["first"]
-            return taken
+            return consumed
         if "batch size" in changed:
-            at_end = taken == saved["batches"] and now["batches"]
-            taken = at_end or taken * saved["batch size"] // now["batch size"]
-        if not taken:
+            at_end = consumed == saved["batches"] and now["batches"]
+            consumed = at_end or consumed * saved["batch size"] // now["batch size"]
+        if not consumed:
             action = "The next epoch uses the loader as it is now"
         elif "batch size" in changed and "samples" not in changed:
             action = (
-                f"The epoch continues after {taken} batches of the new size: no sample is left "
+                f"The epoch continues after {consumed} batches of the new size: no sample is left "
                 "out, and less than one batch is repeated"
             )
         else:
             action = (
-                f"The epoch continues after {taken} batches of the new order, so it may repeat "
+                f"The epoch continues after {consumed} batches of the new order, so it may repeat "
                 "some samples and leave out others"
             )
         if saved["ranks"] == self._ranks or "samples" in changed:
             values = [f"the {_WORDS[key]} was {saved[key]} and is {now[key]}" for key in changed]
-            self._warn(
-                "changed", f"has changed since the checkpoint: {'; '.join(values)}. {action}"
-            )
-        return taken
+            changes = "; ".join(values)
+            self._warn("changed", f"has changed since the checkpoint: {changes}. {action}")
+        return consumed
 
     def checked(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """Return a sampler's batches; in a resumed pass, compare the last one that was taken."""
+        """Wrap a sampler's batches so that a resumed pass checks the last consumed batch."""
         return batches if self.last is None else self._compared(batches, *self.last)
 
     def _compared(self, batches: Iterator[Any], at: int, saved: Sequence[Any]) -> Iterator[Any]:
+        """Yield the batches, and warn if batch number `at` lacks the saved first indices."""
         for number, batch in enumerate(batches, 1):
             if number == at:
-                found = _integers(batch if isinstance(batch, (list, tuple)) else [batch])
-                if found != _integers(saved):
+                indices = _integers(batch if isinstance(batch, (list, tuple)) else [batch])
+                if indices != _integers(saved):
                     self._warn_of_order(
                         f"batch {at} of the epoch began with the samples {_integers(saved)} and "
-                        f"now begins with {found}"
+                        f"now begins with {indices}"
                     )
             yield batch
 
     def begin_stream(self, batch: Any) -> None:
-        """Remember the first batch of a stream; in a resumed pass, compare it."""
+        """Hash the first batch of an `IterableDataset`, and warn if it differs after a resume."""
         dense = [t for t in tensors_of(batch) if type(t) is Tensor and not t.is_nested]
-        found = fingerprint([t.detach() for t in dense if not t.is_sparse]).hex()
-        if self._first not in (None, found):
+        digest = fingerprint([t.detach() for t in dense if not t.is_sparse]).hex()
+        if self._first not in (None, digest):
             self._warn_of_order("the stream begins with another batch than before the stop")
-        self._first = found
+        self._first = digest
 
     def end_pass(self) -> None:
-        """Forget the order of the pass that has ended."""
+        """Reset the recorded sample order at the end of a pass."""
         self.last = self._first = None
 
     def _warn_of_order(self, difference: str) -> None:
@@ -124,7 +124,7 @@ class LoaderFingerprint:
 
 
 def _integers(indices: Sequence[Any]) -> list[int]:
-    """Return the first indices as integers; none if a sampler yields other keys."""
+    """Return a batch's first sample indices as integers; empty if the keys are not integers."""
     try:
         return [operator.index(index) for index in indices[:KEPT_INDICES]]
     except TypeError:

@@ -1,4 +1,4 @@
-"""Notices loaders whose length differs between ranks, which would leave some ranks waiting."""
+"""Detects loaders whose length differs between ranks, which would make some ranks hang."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ class UnevenLoaders:
 
     def __init__(self, loaders: Mapping[str, TrackedLoader], comm: Communicator) -> None:
         self._uneven: dict[TrackedLoader, tuple[int | None, int, str]] = {}
-        """By loader: its length on this rank, the shortest length, and a description."""
-        of_ranks = comm.allgather_json({name: loader.length for name, loader in loaders.items()})
+        """Maps an uneven loader to its local length, the shortest length, and a description.
+        """
+        all_lengths = comm.allgather_json({name: loader.length for name, loader in loaders.items()})
         for name, loader in loaders.items():
-            lengths = [of_rank.get(name) for of_rank in of_ranks]
+            lengths = [by_name.get(name) for by_name in all_lengths]
             if None in lengths or (shortest := min(lengths)) == (longest := max(lengths)):
                 continue
             text = (
@@ -42,10 +43,10 @@ class UnevenLoaders:
                 say(f"warning: {text}. Training ends with an error after {shortest}. {_REMEDY}")
 
     def require_batch(self, loader: TrackedLoader) -> None:
-        """Refuse to ask a loader for a batch that some rank does not have. Local.
+        """Check that all ranks have a next batch in this loader. Local.
 
         Raises:
-            UsageError: names the lengths and the remedy.
+            UsageError: Some rank has none. The message gives the lengths and the remedy.
         """
         if loader in self._uneven:
             length, shortest, text = self._uneven[loader]

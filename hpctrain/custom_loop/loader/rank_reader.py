@@ -1,7 +1,7 @@
-"""How a rank reads its part of a shared loader's batches: by a copy of the loader.
+"""Loads this rank's part of each batch through a shallow copy of the user's `DataLoader`.
 
-A copy, and no new `DataLoader` with its attributes: classes derived from it change what comes out,
-by an `__iter__` or `_get_iterator` of their own, such as scaling or moving to the device.
+A copy keeps the loader's class. That matters because subclasses may override `__iter__` or
+`_get_iterator` to change the batches, for example to scale them or move them to the device.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from hpctrain.data.worker_signals import LeftAlone, starting_workers
 
 _END = object()
 _PLAIN = frozenset({"torch", "torchdata"})
-"""Packages whose loaders read a batch when they are asked for it, and give each."""
+"""Packages whose loaders read batches on demand and yield every one of them."""
 
 
 class Asked:
-    """The batch sampler of the loader that reads: what it is to read, in each pass anew."""
+    """Batch sampler that yields the index batches assigned to this rank, set anew for each pass."""
 
     batches: Iterable[Any] = ()
     thread: int | None = None
-    """The only one that may ask, where it also reads; None: workers read."""
+    """The only thread that may iterate if there are no worker processes; otherwise None."""
     refused = False
-    """Whether another one has asked."""
+    """True if another thread has tried to iterate."""
 
     def __iter__(self) -> Iterator[Any]:
         self.refused = self.thread not in (None, get_ident())
@@ -39,71 +39,74 @@ class Asked:
 
 
 def batches_of(loader: DataLoader[Any]) -> Iterator[Any]:
-    """Its batches, from workers that hear none of the rank's signals. Local."""
+    """Yield a loader's batches, from worker processes that ignore the job's stop signals. Local."""
     with starting_workers():
-        reading = iter(loader)
-        # A generator starts them only when it is asked for its first batch.
-        ahead = [next(reading, _END)] if isinstance(reading, Generator) else []
-    while (found := ahead.pop() if ahead else next(reading, _END)) is not _END:
-        yield found
+        iterator = iter(loader)
+        # A generator starts the workers only when its first batch is requested.
+        first = [next(iterator, _END)] if isinstance(iterator, Generator) else []
+    while (batch := first.pop() if first else next(iterator, _END)) is not _END:
+        yield batch
 
 
 def goes_its_own_way(loader: DataLoader[Any]) -> bool:
-    """Whether a class derived from torch's changes what comes out of it, or when. Local."""
-    ways = [getattr(type(loader), way, None) for way in ("__iter__", torch_compat.GET_ITERATOR)]
-    return any(way and way.__module__.partition(".")[0] not in _PLAIN for way in ways)
+    """Return True if a `DataLoader` subclass overrides `__iter__` or `_get_iterator`. Local."""
+    methods = [
+        getattr(type(loader), name, None) for name in ("__iter__", torch_compat.GET_ITERATOR)
+    ]
+    return any(method and method.__module__.partition(".")[0] not in _PLAIN for method in methods)
 
 
-def reading_part(loader: DataLoader[Any], asked: Asked, seed: int) -> DataLoader[Any]:
-    """The same loader, with all that its class makes of the data, but for other samples. Local."""
-    made = copy.copy(loader)
-    changed = {
+def reading_part(loader: DataLoader[Any], sampler: Asked, seed: int) -> DataLoader[Any]:
+    """Return a copy of the loader that reads the batches of `sampler`, seeded per sample. Local."""
+    clone = copy.copy(loader)
+    overrides = {
         "dataset": _Repeatable(loader.dataset),
-        "batch_sampler": asked,
+        "batch_sampler": sampler,
         "worker_init_fn": LeftAlone(loader.worker_init_fn),
         "generator": torch.Generator().manual_seed(seed),
-        "in_order": True,  # their places say whose they are
+        "in_order": True,  # batches are matched to their counts by position
         "_iterator": None,  # of persistent workers
     }
-    made.__dict__.update(changed)  # DataLoader refuses to be changed by assignment
-    return made
+    clone.__dict__.update(overrides)  # DataLoader refuses to be changed by assignment
+    return clone
 
 
 class _Repeatable(Dataset[Any]):
-    """A data set whose random transforms draw the same for a sample in whatever process.
+    """Data set wrapper that seeds random transforms per sample, whichever process loads it.
 
-    One that reads several samples at once, by `__getitems__`, draws for all of them together.
+    A data set that loads whole batches with `__getitems__` is seeded once per batch.
     """
 
     def __init__(self, dataset: Dataset[Any]) -> None:
         self._dataset = dataset
-        while isinstance(dataset, Subset):  # it reads as the data set below it does
+        while isinstance(dataset, Subset):  # a Subset reads like the data set inside it
             dataset = dataset.dataset
         self._draws = type(dataset) is not TensorDataset
         at_once = getattr(dataset, "__getitems__", None) is not None
         self._together = at_once and not isinstance(dataset, StackDataset)
 
     def __len__(self) -> int:
-        return len(self._dataset)  # type: ignore[arg-type] # for classes that ask their loader
+        return len(self._dataset)  # type: ignore[arg-type] # subclasses may use it
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or "_dataset" not in self.__dict__:  # as pickle asks
+        if name.startswith("__") or "_dataset" not in self.__dict__:  # during unpickling
             raise AttributeError(name)
         return getattr(self._dataset, name)
 
-    def __getitems__(self, asked: Sequence[tuple[Any, int]]) -> Any:
+    def __getitems__(self, requests: Sequence[tuple[Any, int]]) -> Any:
+        """Load the samples of a batch of (index, seed) pairs."""
         if not self._draws:
-            return self._read([index for index, _ in asked])
+            return self._read([index for index, _ in requests])
         if self._together:
-            with seeded(asked[0][1]):
-                return self._read([index for index, _ in asked])
-        found = []
+            with seeded(requests[0][1]):
+                return self._read([index for index, _ in requests])
+        samples = []
         with seeded(0) as seed:
-            for index, bits in asked:
+            for index, bits in requests:
                 seed(bits)
-                found += self._read([index])
-        return found
+                samples += self._read([index])
+        return samples
 
     def _read(self, indices: list[Any]) -> Any:
-        whole = getattr(self._dataset, "__getitems__", None)
-        return whole(indices) if whole else [self._dataset[index] for index in indices]
+        getitems = getattr(self._dataset, "__getitems__", None)
+        return getitems(indices) if getitems else [self._dataset[index] for index in indices]

@@ -1,7 +1,7 @@
-"""A `DataLoader` of the script's own, over which its loop runs as before: `track(loader=loader)`.
+"""Makes a script's own `DataLoader` resumable in the middle of an epoch: `track(loader=loader)`.
 
-The object itself changes, as modules do by torch's `fully_shard`: as long as it is tracked it has a
-class derived from its own, which counts its batches and goes on in the middle of a pass.
+The loader is modified in place, as `fully_shard` modifies modules. While it is tracked, its class
+is a dynamic subclass that counts the batches and can start a pass at a saved position.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ from hpctrain.transport.communicator import Communicator
 _END = object()
 _SCALAR = (int, float, bool, str)
 _SET_CLASS = object.__dict__["__class__"].__set__
-"""Accelerate's loaders name the class of another as theirs."""
+"""Sets an object's class directly, because Accelerate's loaders override `__class__`."""
 
 
 class GivenLoader(TrackedLoader):
-    """Where a loop is in the script's own loader, and how a continued one gets there.
+    """Tracks the position in a script's `DataLoader` and restores it after a resume.
 
-    The order of the samples and what the loop draws are those of the script without `track`. Where
-    worker processes read, random transforms are seeded for each batch by its place in the pass:
-    they draw other numbers than without `track`, and the same with any number of workers.
+    The sample order and the loop's random numbers are those of the script without `track`. With
+    worker processes, random transforms are seeded for each batch by its position in the epoch. They
+    draw other numbers than without `track`, but the same ones with any number of workers.
 
     Args:
-        name: What the script calls it.
-        loader: The loader; each rank has its own.
-        comm: The ranks.
-        random: The loop's random generators.
+        name: The loader's keyword in the call of `track`.
+        loader: This rank's loader.
+        comm: The communicator.
+        random: The loop's RNG state.
     """
 
     def __init__(
@@ -51,21 +51,21 @@ class GivenLoader(TrackedLoader):
         self._name, self._random = name, random
         self._given: Any = loader
         self._rank, self._size = comm.rank, comm.size
-        self._source: Any = vars(loader).get("base_dataloader", loader)  # of Accelerate
+        self._source: Any = vars(loader).get("base_dataloader", loader)  # Accelerate wraps it
         self._stateful = hasattr(self._source, "load_state_dict")
         self._streams = isinstance(self._source.dataset, IterableDataset)
         self._own_way = goes_its_own_way(loader)
         self._numbers: Any = OwnNumbers(loader)
         self._left: dict[str, Any] | None = None
-        """The state that a loader takes with its next pass, where its data set has one."""
+        """A `StatefulDataLoader` state to load at the next pass, if it includes the data set's."""
         self._each = True
-        """Whether it gives every batch that its sampler names; a class of one's own may not."""
+        """True if the loader yields every batch of its sampler; a subclass may drop some."""
         self._known = not self._own_way or type(loader).__name__ == "DataLoaderShard"
-        """Whether that is certain: of Accelerate's class, and of others after a whole pass."""
+        """True if `_yields_all` is certain: for standard classes, or after one full pass."""
         self._again = False
-        """Whether batches that were taken are read once more, to find its place."""
+        """True if the consumed batches must be loaded again to reach the saved position."""
         self._quiet = False
-        """Whether the next iterator is one that was there before this start."""
+        """True if the next iterator replaces a persistent one from before the resume."""
         self._order = _Order(torch_compat.index_sampler(self._source))
         self._iterate: Any = partial(type(loader).__iter__, loader)
         self._undo: list[Callable[[], None]] = []
@@ -76,139 +76,152 @@ class GivenLoader(TrackedLoader):
             raise TypeError("a stream's length is a guess")
         return len(self._given)
 
-    def follow(self, between: Callable[[], None] | None) -> None:
-        """Local. Change the loader's class, or give it back its own."""
-        super().follow(between)
+    def follow(self, callback: Callable[[], None] | None) -> None:
+        """Swap in the tracking subclass, or restore the loader's class if `callback` is None.
+
+        Local.
+        """
+        super().follow(callback)
         while self._undo:
             self._undo.pop()()
-        if between is None:
-            # Its worker processes end with the last use of it, not with a search for cycles.
+        if callback is None:
+            # Break the cycle, so that the workers exit with the loader's last reference.
             self._given = self._source = self._numbers = self._iterate = None
             return
-        self._source._iterator = None  # whose workers know nothing of this
+        self._source._iterator = None  # running persistent workers would bypass the hooks
         if self._stateful:
             self._source._initial_iter_for_state_dict = False
-        source = type(self._source)
-        loops: dict[str, Any] = {
+        get_iterator = getattr(type(self._source), torch_compat.GET_ITERATOR)
+        iter_members: dict[str, Any] = {
             "__iter__": partialmethod(_iterate, self),
             "first_batch": property(lambda _: self.first_batch),
         }
         if not hasattr(self._given, "batch"):
-            loops["batch"] = property(lambda _: self.batch)
-        reads = {
+            iter_members["batch"] = property(lambda _: self.batch)
+        fetch_members = {
             torch_compat.INDEX_SAMPLER: property(lambda _: self._order),
-            torch_compat.GET_ITERATOR: lambda one: self._started(
-                partial(getattr(source, torch_compat.GET_ITERATOR), one)
-            ),
+            torch_compat.GET_ITERATOR: lambda loader: self._started(partial(get_iterator, loader)),
         }
         if self._given is self._source:
-            self._undo = [_derive(self._given, loops | reads)]
+            self._undo = [_derive(self._given, iter_members | fetch_members)]
         else:
-            self._undo = [_derive(self._given, loops), _derive(self._source, reads)]
+            self._undo = [_derive(self._given, iter_members), _derive(self._source, fetch_members)]
 
     def _look(self) -> Iterator[Any]:
+        """Yield the loader's first batch, then undo the changes to its samplers."""
         before = self._numbers.changed()
         yield next(self._iterate())
         self._numbers.load(before)
 
-    def _batches(self, done: int) -> Iterator[tuple[Any, int]]:
-        goes_on, present = self._began is not None, self._random.state()
-        if goes_on:
+    def _batches(self, start: int) -> Iterator[tuple[Any, int]]:
+        """Yield (batch, global sample count) for one pass, starting after `start` batches.
+
+        A resumed pass first restores the sampler attributes and the RNG state of its beginning, so
+        that the sampler draws the same order. The loop's RNG state is put back after the skip.
+        """
+        resuming, loop_rng = self._began is not None, self._random.state()
+        if resuming:
             self._numbers.load(self._began["numbers"])
-            drawn = {name: Placed(tensor) for name, tensor in self._began["random"].items()}
-            self._random.continue_from(State(drawn), self.samples)
+            tensors = {name: Placed(tensor) for name, tensor in self._began["random"].items()}
+            self._random.continue_from(State(tensors), self.samples)
         else:
             self._began = self._beginning()
-        again = done if self._again else 0
+        replayed = start if self._again else 0
         self._quiet = self._source.persistent_workers and self.passes > 0
-        reading = Reading(
+        sampler_pass = Reading(
             self._began["bits"],
             self._began["order bits"],
-            done,
-            skips=not again and self._left is None,
+            start,
+            skips=not replayed and self._left is None,
             workers=self._source.num_workers > 0,
             seeds=self._own_way or self._streams,
             lasting=self._quiet,
             check=self._fingerprint.checked if self._left is None else iter,
         )
         if self._left is not None:
-            self._quiet |= not goes_on
+            self._quiet |= not resuming
             self._given.load_state_dict(self._left)
             self._left = None
-        put_back = partial(self._random.continue_from, present, self.samples)
-        if goes_on and not again:
-            reading.aside.callback(put_back)  # once the samples taken are behind it
-        self._order.reading = reading
+        restore_rng = partial(self._random.continue_from, loop_rng, self.samples)
+        if resuming and not replayed:
+            sampler_pass.aside.callback(restore_rng)  # runs once the consumed batches are skipped
+        self._order.reading = sampler_pass
         batches = self._iterate()
-        if again:
-            self._say(f"reads {again} batches once more, to find its place")
-            for read in range(again):
-                found = self._next(batches, reading)
-                if self._streams and not read:
-                    self._fingerprint.begin_stream(found)
-            put_back()
+        if replayed:
+            self._say(f"reads {replayed} batches once more, to find its place")
+            for index in range(replayed):
+                batch = self._next(batches, sampler_pass)
+                if self._streams and not index:
+                    self._fingerprint.begin_stream(batch)
+            restore_rng()
         self._again = False
-        number = done
-        ahead = self._source.num_workers * (self._source.prefetch_factor or 0)
-        while (found := self._next(batches, reading)) is not _END:
+        number = start
+        prefetched = self._source.num_workers * (self._source.prefetch_factor or 0)
+        while (batch := self._next(batches, sampler_pass)) is not _END:
             number += 1
-            if not self._known:  # who has asked for more may have left some out
-                self._each &= reading.asked - number == ahead
+            if not self._known:  # more requests than prefetching explains: batches were dropped
+                self._each &= sampler_pass.asked - number == prefetched
             if self._streams and number == 1:
-                self._fingerprint.begin_stream(found)
-            samples = reading.size_of(found)
-            self._fingerprint.last = reading.last
-            yield found, samples * self._size
-        self._each, self._known = reading.asked == number, True
+                self._fingerprint.begin_stream(batch)
+            samples = sampler_pass.size_of(batch)
+            self._fingerprint.last = sampler_pass.last
+            yield batch, samples * self._size
+        self._each, self._known = sampler_pass.asked == number, True
 
-    def _next(self, batches: Iterator[Any], reading: Reading) -> Any:
-        self._order.reading = reading
+    def _next(self, batches: Iterator[Any], sampler_pass: Reading) -> Any:
+        """Return the loader's next batch, or `_END`, with `sampler_pass` supplying the indices."""
+        self._order.reading = sampler_pass
         try:
             return next(batches, _END)
         finally:
             self._order.reading = None
-            reading.aside.close()
+            sampler_pass.aside.close()
 
     def _beginning(self) -> dict[str, Any]:
-        """What a pass has of its own: seeds as torch would draw them now, and numbers."""
+        """Return the state that replays a pass: its seeds, sampler attributes and RNG state.
+
+        The seeds are the numbers that torch's generators would draw next.
+        """
         order = torch.default_generator if HERE.equal is None else HERE.equal.torch
         return {
             "bits": _next_of(self._source.generator or torch.default_generator),
             "order bits": _next_of(order),
             "numbers": self._numbers.changed(),
-            "random": {name: one.tensor for name, one in self._random.state().tensors.items()},
+            "random": {
+                name: placed.tensor for name, placed in self._random.state().tensors.items()
+            },
         }
 
     def _started(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
-        """An iterator of torch's, whose workers hear none of the rank's signals."""
+        """Call `start` to create torch's iterator, with workers that ignore the stop signals."""
         source = self._source
-        then, generator = source.worker_init_fn, source.generator
-        source.worker_init_fn = LeftAlone(then)
+        init_fn, generator = source.worker_init_fn, source.generator
+        source.worker_init_fn = LeftAlone(init_fn)
         if self._quiet:
-            source.generator = torch.Generator()  # else it would draw a seed from the loop's
+            source.generator = torch.Generator()  # or it would draw from the loop's RNG
             self._quiet = False
         try:
             with starting_workers():
                 return start()
         finally:
-            source.worker_init_fn, source.generator = then, generator
+            source.worker_init_fn, source.generator = init_fn, generator
 
     def state_dict(self) -> dict[str, Any]:
-        """As everywhere, but each rank has its own. Local."""
-        left = self._left
-        if self._stateful and left is None and self._source._iterator is not None:
-            left = self._given.state_dict()
+        """Return this rank's position, sampler state and `StatefulDataLoader` state. Local."""
+        loader_state = self._left
+        if self._stateful and loader_state is None and self._source._iterator is not None:
+            loader_state = self._given.state_dict()
         return super().state_dict() | {
             "ranks": self._size,
             "length": self.length,
             "each": self._each,
             "known": self._known,
             "began": self._began or {"numbers": self._numbers.changed()},
-            "left": left,
+            "left": loader_state,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Local. The next pass begins where the state was taken."""
+        """Restore the loader's position, so that the next pass starts at the saved batch. Local."""
         super().load_state_dict(state)
         self._each, self._known = state["each"], state["known"]
         self._again = self._streams or not self._each
@@ -223,16 +236,16 @@ class GivenLoader(TrackedLoader):
             self._left, self._again = state["left"], False
 
     def _go_on_resized(self, state: dict[str, Any]) -> None:
-        """The state is that of rank 0, and the ranks have other parts of the data than before."""
-        numbers = state["began"]["numbers"].items()
-        self._numbers.load({name: value for name, value in numbers if type(value) in _SCALAR})
+        """Approximate the position from rank 0's saved state after the world size has changed."""
+        attributes = state["began"]["numbers"].items()
+        self._numbers.load({name: value for name, value in attributes if type(value) in _SCALAR})
         before, now = state["length"], self.length
         if self._stateful:
             self._taken = 0
         elif before and now and now != before:
-            self._taken = self._taken * (now - 1) // before  # rather some samples twice than none
+            self._taken = self._taken * (now - 1) // before  # round down: repeat, never skip
         if state["taken"]:
-            what = (
+            effect = (
                 "its own state fits no other number of ranks, and its epoch begins anew"
                 if self._stateful
                 else "with a DistributedSampler the samples of up to two batches come twice; "
@@ -240,19 +253,20 @@ class GivenLoader(TrackedLoader):
             )
             self._say(
                 f"{state['ranks']} ranks saved it after {state['taken']} batches of an epoch, and "
-                f"{self._size} go on after {self._taken}: {what}"
+                f"{self._size} go on after {self._taken}: {effect}"
             )
 
     def _say(self, text: str) -> None:
+        """Print a message about this loader on rank 0."""
         if self._rank == 0:
             say(f"{self._name}: {text}")
 
 
 class _Order:
-    """The loader's sampler, as its iterators see it; they must not keep the loader alive."""
+    """Stands in for the loader's sampler, without a reference that keeps the loader alive."""
 
     reading: Reading | None = None
-    """What reads for the loop, while that waits for a batch."""
+    """The sampler pass to iterate over while the training loop is fetching a batch."""
 
     def __init__(self, sampler: Any) -> None:
         self._sampler = sampler
@@ -265,32 +279,34 @@ class _Order:
 
 
 def _iterate(loader: DataLoader[Any], tracked: GivenLoader) -> Iterator[Any]:
-    """Begin a pass; one without gradients, as in an evaluation, counts for nothing."""
+    """Start a pass over a tracked loader; one without gradients (validation) is not counted."""
     tracked._note_iter(loader)
     return tracked._train() if torch.is_grad_enabled() else tracked._iterate()
 
 
-def _derive(one: Any, members: dict[str, Any]) -> Callable[[], None]:
-    """Give an object a class derived from its own; returns the way back."""
-    given = type(one)
-    names = {name: getattr(given, name) for name in ("__module__", "__qualname__", "__doc__")}
+def _derive(obj: Any, members: dict[str, Any]) -> Callable[[], None]:
+    """Change an object's class to a subclass with `members`; return a function that undoes it."""
+    base = type(obj)
+    names = {name: getattr(base, name) for name in ("__module__", "__qualname__", "__doc__")}
 
-    def copied(self: Any, protocol: Any) -> tuple[Any, ...]:
-        return _as_given, (given, vars(self).copy())
+    def reduce_untracked(self: Any, protocol: Any) -> tuple[Any, ...]:
+        return _as_given, (base, vars(self).copy())
 
-    _SET_CLASS(one, type(given.__name__, (given,), {**names, "__reduce_ex__": copied, **members}))
-    return partial(_SET_CLASS, one, given)
+    _SET_CLASS(
+        obj, type(base.__name__, (base,), {**names, "__reduce_ex__": reduce_untracked, **members})
+    )
+    return partial(_SET_CLASS, obj, base)
 
 
 def _as_given(kind: Any, members: dict[str, Any]) -> Any:
-    """A copy of a tracked loader, which is none."""
-    one = kind.__new__(kind)
-    vars(one).update(members)
-    return one
+    """Rebuild a copied or pickled loader with its original class, so that it is not tracked."""
+    loader = kind.__new__(kind)
+    vars(loader).update(members)
+    return loader
 
 
 def _has_data_state(state: Any) -> bool:
-    """Whether the state of a StatefulDataLoader holds one of its data set."""
+    """Return True if a `StatefulDataLoader` state includes the state of its data set."""
     return isinstance(state, dict) and any(
         (name in ("dataset_state", "dataset_iter_state") and value is not None)
         or _has_data_state(value)
@@ -299,7 +315,7 @@ def _has_data_state(state: Any) -> bool:
 
 
 def _next_of(generator: torch.Generator) -> int:
-    """What it would draw next."""
+    """Return the integer that a generator would draw next, without advancing it."""
     other = torch.Generator(generator.device)
     other.set_state(generator.get_state())
     return int(torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=other))

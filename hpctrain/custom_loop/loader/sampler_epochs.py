@@ -1,6 +1,6 @@
-"""Continues the epoch that a script passes to `set_epoch` of a sampler or a data set.
+"""Restores the epoch that a script passes to `set_epoch` of a sampler or a data set.
 
-An endless generator counts its own epochs, and that count begins again in a resumed script.
+An endless generator counts epochs itself, and that count restarts in a resumed script.
 """
 
 from __future__ import annotations
@@ -10,27 +10,27 @@ from typing import Any
 
 
 class SamplerEpochs:
-    """Gives a resumed pass its saved epoch, and shifts a count that has begun again. Local.
+    """Restores `set_epoch` values after a resume, and offsets a count that has restarted. Local.
 
     Args:
-        loader: The `DataLoader`, as the script made it.
-        warn: Takes a category and what to say about the loader.
+        loader: The `DataLoader` as the script created it.
+        warn: Called with a warning's category and a text about the loader.
     """
 
     def __init__(self, loader: Any, warn: Callable[[str, str], None]) -> None:
         batches = loader.batch_sampler
-        places = {
+        candidates = {
             "sampler": getattr(batches, "sampler", loader.sampler),
             "batch_sampler": batches,
             "dataset": loader.dataset,
         }
-        self._holders = {name: one for name, one in places.items() if hasattr(one, "set_epoch")}
+        self._holders = {name: obj for name, obj in candidates.items() if hasattr(obj, "set_epoch")}
         self._warn = warn
         self._initial = self._read()
         self.current: dict[str, int] = {}
-        """The epoch of the pass under way, by holder."""
+        """The epoch of the current pass, for each object that has `set_epoch`."""
         self._counted: dict[str, int] = {}
-        """The script's own count, where it is behind the epoch."""
+        """The script's own epoch count, for objects where it lags behind the true epoch."""
 
     def load(self, saved: dict[str, int]) -> None:
         """Restore the epochs of the interrupted pass, before the script sets its own."""
@@ -40,43 +40,42 @@ class SamplerEpochs:
                 self._holders[name].set_epoch(saved[name])
 
     def begin_pass(self, *, endless: bool) -> None:
-        """Note the epochs of a new pass, and shift those of a script whose count is behind.
+        """Record the epochs of a new pass, and correct those of a script whose count lags.
 
         Args:
             endless: Whether an endless iterator begins this pass after the previous one.
         """
-        found = self._read()
+        epochs = self._read()
         for name, counted in list(self._counted.items()):
-            if endless and found.get(name) == counted + 1:
+            if endless and epochs.get(name) == counted + 1:
                 self._counted[name] += 1
-                found[name] = self.current[name] + 1
-                self._holders[name].set_epoch(found[name])
+                epochs[name] = self.current[name] + 1
+                self._holders[name].set_epoch(epochs[name])
             else:  # the script derives the epoch from something that was restored
                 del self._counted[name]
-        self.current = found
+        self.current = epochs
 
     def resume_pass(self, *, endless: bool) -> None:
-        """Set the epochs in `current`, with which the interrupted pass began."""
-        found = self._read()
-        self.current = found | {name: at for name, at in self.current.items() if name in found}
+        """Call `set_epoch` with the saved epochs, with which the interrupted pass began."""
+        epochs = self._read()
+        self.current = epochs | {name: at for name, at in self.current.items() if name in epochs}
         for name, saved in self.current.items():
             # An equal value may be the restored one, which the script has not touched yet.
-            counted = self._initial.get(name, saved) if found[name] == saved else found[name]
+            counted = self._initial.get(name, saved) if epochs[name] == saved else epochs[name]
             if endless and counted < saved:
                 self._counted[name] = counted
-            elif not endless and found[name] != saved:
+            elif not endless and epochs[name] != saved:
                 self._warn(
                     "data",
                     f"was stopped in a pass with {name}.set_epoch({saved}), and the resumed script "
-                    f"has set {found[name]}. This pass continues with {saved}, and later passes "
+                    f"has set {epochs[name]}. This pass continues with {saved}, and later passes "
                     "use what the script sets. Give set_epoch the number from track.epochs(n)",
                 )
-            if found[name] != saved:
+            if epochs[name] != saved:
                 self._holders[name].set_epoch(saved)
 
     def _read(self) -> dict[str, int]:
-        found = {
-            name: getattr(one, "epoch", getattr(one, "_epoch", None))
-            for name, one in self._holders.items()
-        }
-        return {name: epoch for name, epoch in found.items() if isinstance(epoch, int)}
+        """Return the `epoch` or `_epoch` attribute of each object that has `set_epoch`."""
+        owners = self._holders.items()
+        epochs = {name: getattr(o, "epoch", getattr(o, "_epoch", None)) for name, o in owners}
+        return {name: epoch for name, epoch in epochs.items() if isinstance(epoch, int)}

@@ -1,9 +1,9 @@
-"""What a pass over a script's own loader asks for: batches after those that were taken, and seeds.
+"""Saves and replays the sampler of a script's `DataLoader`, to resume in the middle of an epoch.
 
-The order is the one that the script has without hpctrain. Worker processes are seeded for each
-batch, by its place in the pass, so that its random transforms do not depend on what they have read.
-
-Numbers that a loader and its samplers keep for themselves: generators, counts of epochs.
+`SamplerAttributeState` checkpoints what the loader and its samplers change in themselves, such as
+generators and epoch counters. `SamplerPass` iterates over the sampler in the order that the script
+has without hpctrain, and skips the consumed batches. It seeds worker processes for each batch by
+its position in the epoch, so random transforms do not depend on what a worker has loaded before.
 """
 
 from __future__ import annotations
@@ -33,12 +33,13 @@ _INSIDE = frozenset({"sampler", "batch_sampler", "base_dataloader"})
 
 
 class OwnNumbers:
-    """What a loader, its samplers and those inside them change in themselves. Local.
+    """Checkpoints the attributes that a loader and its nested samplers change while running. Local.
 
-    Their settings belong to the script: only what differs from the beginning is told.
+    Only attributes that differ from their initial values are saved, so the script can still change
+    its settings between attempts.
 
     Args:
-        loader: As the script made it.
+        loader: The loader as the script created it.
     """
 
     def __init__(self, loader: DataLoader[Any]) -> None:
@@ -47,115 +48,119 @@ class OwnNumbers:
         self._first = self._values()
 
     def changed(self) -> dict[str, Any]:
-        """By place: numbers, text, lists of them, and the states of generators."""
+        """Return the changed attributes by dotted path: scalars, lists, arrays and RNG states."""
         return _differing(self._values(), self._first)
 
     def load(self, changed: dict[str, Any]) -> None:
-        """Put them back, and all others as they were at the beginning."""
-        first = {place: value for place, (value, _) in self._first.items()}
-        away = _differing(self._values(), self._first).keys() - changed.keys()
-        for place, value in (changed | {p: first[p] for p in away if p in first}).items():
-            path, _, name = place.rpartition(".")
-            holder = self._holders[path]
+        """Restore the saved attributes, and reset all others to their initial values."""
+        initial = {key: value for key, (value, _) in self._first.items()}
+        unsaved = _differing(self._values(), self._first).keys() - changed.keys()
+        for key, value in (changed | {p: initial[p] for p in unsaved if p in initial}).items():
+            path, _, name = key.rpartition(".")
+            owner = self._holders[path]
             if isinstance(value, dict):
                 ((kind, state),) = value.items()
-                value = _generator(kind, state, getattr(holder, name, None))
-            setattr(holder, name, value)
+                value = _generator(kind, state, getattr(owner, name, None))
+            setattr(owner, name, value)
 
-    def _find(self, path: str, one: Any) -> None:
-        if hasattr(one, "__dict__") and all(one is not other for other in self._holders.values()):
-            self._holders[path] = one
-            for name, value in vars(one).items():
+    def _find(self, path: str, obj: Any) -> None:
+        """Register an object and, recursively, the samplers and loaders among its attributes."""
+        if hasattr(obj, "__dict__") and all(obj is not other for other in self._holders.values()):
+            self._holders[path] = obj
+            for name, value in vars(obj).items():
                 if name in _INSIDE or isinstance(value, Sampler):
                     self._find(f"{path}.{name}", value)
 
     def _values(self) -> dict[str, tuple[Any, bytes]]:
-        """With a hash of each."""
-        found = {}
-        for path, holder in self._holders.items():
-            for name, held in vars(holder).items():
-                if name not in _DATA and (value := _value(held)) is not ...:
-                    place = f"{path}.{name}"
+        """Return a copy and a hash of every serializable attribute, by dotted path."""
+        snapshot = {}
+        for path, owner in self._holders.items():
+            for name, attribute in vars(owner).items():
+                if name not in _DATA and (value := _value(attribute)) is not ...:
+                    key = f"{path}.{name}"
                     try:
-                        text, tensors = pack(value, place)
+                        text, tensors = pack(value, key)
                     except UsageError:  # a list of something else
                         continue
-                    found[place] = value, fingerprint(tensors, text)
-        return found
+                    snapshot[key] = value, fingerprint(tensors, text)
+        return snapshot
 
 
 def _differing(
     values: dict[str, tuple[Any, bytes]], others: dict[str, tuple[Any, bytes]]
 ) -> dict[str, Any]:
+    """Return the values of the first snapshot that the second lacks or has with another hash."""
     return {
-        place: value
-        for place, (value, mark) in values.items()
-        if place not in others or mark != others[place][1]
+        key: value
+        for key, (value, digest) in values.items()
+        if key not in others or digest != others[key][1]
     }
 
 
-def _value(held: Any) -> Any:
-    """What is kept of an attribute: a generator as {kind: state}; ... where it is no number."""
-    if isinstance(held, torch.Generator):
-        return {"torch": held.get_state()}
-    if isinstance(held, random.Random):
-        return {"python": held.getstate()}
-    if isinstance(held, np.random.Generator):
-        return {"numpy": dict(held.bit_generator.state)}
-    if isinstance(held, np.random.RandomState):
-        return {"numpy legacy": held.get_state(legacy=False)}
-    if isinstance(held, (list, np.ndarray)):  # which may be shuffled where they are
-        return held.copy()
-    if isinstance(held, Tensor):
-        return held.clone()
-    return held if isinstance(held, (type(None), bool, int, float, str)) else ...
+def _value(value: Any) -> Any:
+    """Return a savable copy of an attribute: {kind: state} for an RNG, `...` if unsupported."""
+    if isinstance(value, torch.Generator):
+        return {"torch": value.get_state()}
+    if isinstance(value, random.Random):
+        return {"python": value.getstate()}
+    if isinstance(value, np.random.Generator):
+        return {"numpy": dict(value.bit_generator.state)}
+    if isinstance(value, np.random.RandomState):
+        return {"numpy legacy": value.get_state(legacy=False)}
+    if isinstance(value, (list, np.ndarray)):  # copied, as they may be shuffled in place
+        return value.copy()
+    if isinstance(value, Tensor):
+        return value.clone()
+    return value if isinstance(value, (type(None), bool, int, float, str)) else ...
 
 
-def _generator(kind: str, state: Any, held: Any) -> Any:
-    """The one that is held with this state, or a new one where it was made on the way."""
+def _generator(kind: str, state: Any, rng: Any) -> Any:
+    """Set an RNG's state and return the RNG; create it if the attribute is still unset."""
     if kind == "torch":
-        held = held or torch.Generator()
-        held.set_state(state)
+        rng = rng or torch.Generator()
+        rng.set_state(state)
     elif kind == "python":
-        held = held or random.Random()  # noqa: S311
-        held.setstate(state)
+        rng = rng or random.Random()  # noqa: S311
+        rng.setstate(state)
     elif kind == "numpy":
-        held = held or np.random.Generator(getattr(np.random, state["bit_generator"])())
-        held.bit_generator.state = state
+        rng = rng or np.random.Generator(getattr(np.random, state["bit_generator"])())
+        rng.bit_generator.state = state
     else:
-        held = held or np.random.RandomState()  # noqa: NPY002
-        held.set_state(state)
-    return held
+        rng = rng or np.random.RandomState()  # noqa: NPY002
+        rng.set_state(state)
+    return rng
 
 
 _SEEDS = 1024
-"""Batches whose seeds are made at a time."""
+"""Number of batch seeds that are generated at a time."""
 _AHEAD = 16
-"""Batches that a person's own sampler draws at a time."""
+"""Number of batches that are drawn at a time from a user-defined sampler."""
 _DRAW_AT_ONCE = frozenset({"torch", "torchdata", "accelerate", "builtins"})
-"""Packages whose samplers draw all numbers of a pass with its first batch."""
+"""Packages whose samplers draw all random numbers of an epoch with its first batch."""
 
 
 class Reading(Iterator[Any]):
-    """One pass over a loader: its sampler's iterator, which begins where the pass goes on. Local.
+    """Iterator over a loader's sampler for one epoch; skips consumed batches, seeds the rest.
+
+    Local.
 
     Args:
-        bits: The pass's own, from which the seeds of its batches follow.
-        order_bits: Likewise for samplers, equal where ranks draw the same order.
-        taken: So many batches were taken before.
-        skips: Whether it begins behind these; else they are asked for once more.
-        workers: Whether processes read the batches, each seeded for every one.
-        seeds: Whether batches that this process reads are seeded as well.
-        lasting: Whether workers stay from pass to pass, and this is not their first: new ones make
-            two iterators and use one, which only then may draw.
-        check: Passes the sampler's batches on, and compares them with those before a resume.
+        seed: The epoch's seed, from which the seeds of its batches are derived.
+        order_seed: The seed for user-defined samplers; equal on ranks that draw the same order.
+        consumed: The number of batches that were consumed before a resume.
+        skip_consumed: Start after the consumed batches; otherwise they are requested again.
+        has_workers: Worker processes load the batches, and are seeded for each one.
+        seed_in_process: Also seed the batches that this process loads itself.
+        lazy: Delay `iter(sampler)` to the first batch. This is for persistent workers after their
+            first epoch: new ones create two iterators and use one, and only that one may draw.
+        check: Passes the sampler's batches through, comparing them with those before a resume.
     """
 
     def __init__(
         self,
-        bits: int,
-        order_bits: int,
-        taken: int,
+        seed: int,
+        order_seed: int,
+        consumed: int,
         *,
         skips: bool,
         workers: bool,
@@ -163,75 +168,82 @@ class Reading(Iterator[Any]):
         lasting: bool,
         check: Callable[[Iterator[Any]], Iterator[Any]],
     ) -> None:
-        self._pass_bits, self._order_bits = bits, order_bits
-        self._taken, self._first = taken, taken if skips else 0
+        self._pass_bits, self._order_bits = seed, order_seed
+        self._taken, self._first = consumed, consumed if skips else 0
         self.asked = 0
-        """Batches of this pass, over all starts."""
+        """Batches requested in this epoch, including those before a resume."""
         self._waiting: deque[tuple[int, tuple[int, Sequence[Any]]]] = deque()
-        """The size and the value of `last` for each batch that was asked for and not given."""
+        """Size and `last_batch` value of each batch that was requested but not yet yielded."""
         self.last: tuple[int, Sequence[Any]] | None = None
-        """The number of the batch that was given last, and its first sample indices."""
+        """The number of the batch that was yielded last, and its first sample indices."""
         self.aside = ExitStack()
-        """Holds the loop's random generators while others stand in their place."""
+        """Restores the loop's RNG state when closed; non-empty while that state is swapped out."""
         self._workers, self._seeds, self._thread = workers, seeds, get_ident()
         self._lasting, self._check = lasting, check
 
     def over(self, sampler: Any) -> Reading:
-        """Begin with the loader's sampler."""
-        drawn = chain(sampler) if self._lasting else iter(sampler)
+        """Start iterating over `sampler` at the resume position, and return this iterator."""
+        batches = chain(sampler) if self._lasting else iter(sampler)
         if not _draws_at_once(sampler):
-            # The first one comes from the loop's generators, as without hpctrain.
-            rest = in_blocks(drawn, _AHEAD, self._order_bits)
-            drawn = chain(islice(drawn, 1), chain.from_iterable(rest))
+            # The first batch is drawn from the loop's RNG, as it is without hpctrain.
+            rest = in_blocks(batches, _AHEAD, self._order_bits)
+            batches = chain(islice(batches, 1), chain.from_iterable(rest))
         self.asked = self._first
-        self._indices = islice(self._check(drawn), self._first, None)
+        self._indices = islice(self._check(batches), self._first, None)
         self._bits = _bits_of_batches(self._pass_bits, self._first)
         return self
 
     def __next__(self) -> Any:
-        """What a batch is read from, for who reads it: it seeds that process."""
-        index, bits = next(self._indices), next(self._bits)
+        """Return the next batch's indices, and arrange for the loading process to be seeded."""
+        index, seed = next(self._indices), next(self._bits)
         self.aside.close()
         self.asked += 1
         samples = index if isinstance(index, (list, tuple)) else [index]
-        # A stream is asked for the next ones.
+        # An IterableDataset's "indices" are None.
         if self.asked > self._taken and samples and samples[0] is not None:
             self._waiting.append((len(samples), (self.asked, samples[:KEPT_INDICES])))
         if self._workers:
-            return SeedingIndex(bits, index)
-        # In another thread that would disturb what the loop draws.
+            return SeedingIndex(seed, index)
+        # Seeding from another thread would disturb the loop's RNG.
         if self._seeds and get_ident() == self._thread:
-            self.aside.enter_context(seeded(bits))
+            self.aside.enter_context(seeded(seed))
         return index
 
     def size_of(self, batch: Any) -> int:
-        """Samples of the next batch that is given."""
+        """Return the number of samples in the batch that the loader yields next."""
         if self._waiting:
             size, self.last = self._waiting.popleft()
             return size
-        while isinstance(batch, (list, tuple, dict)) and batch:  # of a stream
+        while isinstance(batch, (list, tuple, dict)) and batch:  # from an IterableDataset
             batch = next(iter(batch.values() if isinstance(batch, dict) else batch))
         return len(batch) if isinstance(batch, Tensor) and batch.ndim else 1
 
 
 def _draws_at_once(sampler: Any) -> bool:
-    inside = [one for one in getattr(sampler, "__dict__", {}).values() if isinstance(one, Sampler)]
+    """Return True if a sampler and all nested ones draw an epoch's order with its first batch."""
+    nested = [
+        attr for attr in getattr(sampler, "__dict__", {}).values() if isinstance(attr, Sampler)
+    ]
     package = type(sampler).__module__.partition(".")[0]
-    return package in _DRAW_AT_ONCE and all(map(_draws_at_once, inside))
+    return package in _DRAW_AT_ONCE and all(map(_draws_at_once, nested))
 
 
-def in_blocks(drawn: Iterator[Any], size: int, seed: int, epoch: int = 0) -> Iterator[list[Any]]:
-    """What a sampler gives, so many at a time, where it may draw on its way as the loop does."""
+def in_blocks(batches: Iterator[Any], size: int, seed: int, epoch: int = 0) -> Iterator[list[Any]]:
+    """Yield a sampler's batches in lists of `size`, each drawn under its own seed.
+
+    A sampler that draws lazily then neither depends on the loop's RNG nor disturbs it.
+    """
     for block in count():
         bits = sample_bits(Purpose.ORDER, seed, epoch, np.array([block]))[0]
         with seeded(int(bits)):
-            found = list(islice(drawn, size))
-        yield found
-        if len(found) < size:
+            items = list(islice(batches, size))
+        yield items
+        if len(items) < size:
             return
 
 
-def _bits_of_batches(pass_bits: int, first: int) -> Iterator[int]:
+def _bits_of_batches(seed: int, first: int) -> Iterator[int]:
+    """Yield the augmentation seed of each batch of an epoch, starting at batch `first`."""
     for start in count(first, _SEEDS):
-        places = np.arange(start, start + _SEEDS)
-        yield from sample_bits(Purpose.AUGMENT, pass_bits, 0, places).tolist()
+        positions = np.arange(start, start + _SEEDS)
+        yield from sample_bits(Purpose.AUGMENT, seed, 0, positions).tolist()
