@@ -1,1 +1,1 @@
-"""A run looked at from outside: its critical batch, and the gradient diversity of its data."""
+"""Offline tools for runs: critical batch size, gradient diversity, planning and reports."""

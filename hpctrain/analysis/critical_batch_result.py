@@ -1,4 +1,4 @@
-"""calibration.json: what `hpctrain calibrate` was asked, tried and found (docs/calibrate.md)."""
+"""The request and result of `hpctrain calibrate`, and its calibration.json (docs/calibrate.md)."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ from hpctrain.runs.file_formats import FORMATS
 from hpctrain.runs.run_folder import cannot_write
 
 FILE = "calibration.json"
-"""Its name in the run folder."""
+"""Name of the result file in the run folder."""
 
 LrRule = Literal["linear", "sqrt", "adascale", "none"]
 
 
 @dataclass(frozen=True)
 class Tolerance:
-    """How much higher than the first branch's a loss may be."""
+    """The margin by which a larger batch's loss may exceed the loss at the original batch size."""
 
     value: float
     relative: bool = False
-    """Whether `value` is a fraction of the first branch's loss."""
+    """True if `value` is a fraction of the baseline loss, False if it is absolute."""
 
     @classmethod
     def parse(cls, text: str) -> Tolerance:
-        """`0.01` or `1%`. Local.
+        """Parse an absolute (`0.01`) or relative (`1%`) loss tolerance. Local.
 
         Raises:
-            UsageError: it is neither, or not positive.
+            UsageError: The text is neither, or is not positive.
         """
         try:
             value = float(text.removesuffix("%"))
@@ -48,10 +48,10 @@ class Tolerance:
             )
         return cls(value / 100.0, True) if text.endswith("%") else cls(value)
 
-    def allows(self, loss: float, first: float) -> bool:
-        """Whether a loss keeps up with the first branch's; never one that is not finite. Local."""
-        margin = self.value * abs(first) if self.relative else self.value
-        return math.isfinite(loss) and loss <= first + margin
+    def allows(self, loss: float, baseline: float) -> bool:
+        """Return True if `loss` is finite and within the tolerance of the baseline. Local."""
+        margin = self.value * abs(baseline) if self.relative else self.value
+        return math.isfinite(loss) and loss <= baseline + margin
 
     def __str__(self) -> str:
         return f"{100.0 * self.value:g}%" if self.relative else f"{self.value:g}"
@@ -59,7 +59,7 @@ class Tolerance:
 
 @dataclass(frozen=True)
 class CalibrationRequest:
-    """What is to be tried.
+    """The options of a critical batch size search: batch multiples, length and tolerance.
 
     Raises:
         UsageError: a value is out of bounds.
@@ -68,9 +68,9 @@ class CalibrationRequest:
     most: int = 16
     """The largest multiple of the run's batch, a power of two."""
     samples: int | None = None
-    """Of each branch; None: half an epoch, and at least 8 steps of the largest batch."""
+    """Samples per branch; None: half an epoch, and at least 8 steps of the largest batch."""
     lr: LrRule | None = None
-    """How the step size follows the batch; None: linear for SGD, sqrt for AdamW."""
+    """Learning-rate scaling rule; None: linear for SGD, sqrt for AdamW."""
     tolerance: Tolerance = Tolerance(0.01)
 
     def __post_init__(self) -> None:
@@ -81,19 +81,21 @@ class CalibrationRequest:
 
     @property
     def multiples(self) -> list[int]:
-        """1, 2, 4, ... up to `most`."""
+        """The batch size multiples to try: 1, 2, 4, ... up to `max_multiple`."""
         return [2**power for power in range(self.most.bit_length())]
 
     def samples_for(self, batch: int, samples_per_epoch: int, left: float) -> int:
-        """Samples of each branch; where not given, a whole number of blocks. Local, pure.
+        """Return how many samples to train on at each batch size. Local, pure.
+
+        Unless given explicitly, this is a whole number of blocks of the largest batch size.
 
         Args:
-            batch: The run's own; `most` times as many are a block.
-            samples_per_epoch: Of the training set.
-            left: Until the schedule of the step size ends; inf where it does not.
+            batch: The run's global batch size.
+            samples_per_epoch: The size of the training set.
+            left: Samples until the learning-rate schedule ends; inf if it does not.
 
         Raises:
-            UsageError: less than two blocks, or more than are left.
+            UsageError: The number is below two blocks, or above `left`.
         """
         block = self.most * batch
         up_to = f"branches up to {self.most} x {batch} samples a step"
@@ -113,26 +115,26 @@ class CalibrationRequest:
 
 @dataclass(frozen=True)
 class Branch:
-    """What one batch came to."""
+    """The losses of a short training from the checkpoint at one batch size."""
 
     batch_global: int
     lr: float
-    """Of its first step."""
+    """Learning rate of the branch's first step."""
     losses: list[float]
-    """Mean training loss of every step, before its update; not in the file."""
+    """Mean training loss of each step, before its update; not written to calibration.json."""
     block_losses: list[float]
-    """The same of every block of samples; blocks are the same in all branches."""
+    """Mean training loss of each block of samples; all branches use the same blocks."""
     loss: float
-    """These, smoothed; inf where a loss or a gradient was inf or NaN."""
+    """Exponential average of the block losses; inf if a loss or gradient was inf or NaN."""
     held_out_loss: float | None
-    """At its end; None where it did not get there."""
+    """Validation loss at the end of the branch; None if it diverged."""
 
-    def row(self, first: Branch) -> str:
-        """Its line of the report, beside the first branch. Local."""
-        more = "" if self is first else f"{self.loss - first.loss:+.4f}"
+    def row(self, baseline: Branch) -> str:
+        """Format this branch as a table row, with its loss relative to the baseline. Local."""
+        excess = "" if self is baseline else f"{self.loss - baseline.loss:+.4f}"
         held_out = "" if self.held_out_loss is None else f"{self.held_out_loss:.4f}"
         numbers = f"{self.batch_global:>9} {self.lr:>9.4g} {len(self.losses):>7}"
-        return f"{numbers} {self.loss:>9.4f} {more:>9} {held_out:>9}".rstrip()
+        return f"{numbers} {self.loss:>9.4f} {excess:>9} {held_out:>9}".rstrip()
 
 
 HEADINGS = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'held out':>9}"
@@ -140,45 +142,48 @@ HEADINGS = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'held 
 
 @dataclass(frozen=True)
 class Calibration:
-    """What was found. Equal on all ranks."""
+    """The result of a critical batch size search; identical on all ranks."""
 
     run: str
     step: int
-    """Of the checkpoint."""
+    """The step of the checkpoint from which all branches start."""
     ranks: int
     samples: int
-    """Of each branch."""
+    """Number of samples that each branch trained on."""
     lr: LrRule
     tolerance: str
     branches: list[Branch]
-    """By batch, each twice the one before; the last may be too large."""
+    """The branches, with doubling batch sizes; the last may exceed the tolerance."""
     too_large: int | None
-    """The first batch that was not within the tolerance; None where all were."""
+    """The first batch size that exceeded the tolerance; None if none did."""
     noise: NoiseEstimate | None
-    """As measured at the end of the first branch; None where the run does not measure it."""
+    """Gradient noise estimate at the end of the first branch; None if it is not measured."""
 
     @property
     def critical_batch(self) -> int:
-        """The largest batch up to which all were within the tolerance."""
+        """The largest batch size up to which all losses stayed within the tolerance."""
         within = [b.batch_global for b in self.branches if b.batch_global != self.too_large]
         return within[-1]
 
     @property
     def bound(self) -> Literal["found", "at least", "less than twice"]:
-        """What `critical_batch` is: between two batches, or all or none of those tried."""
+        """The kind of result: the critical batch was bracketed, or only bounded below or above."""
         if self.too_large is None:
             return "at least"
         return "less than twice" if len(self.branches) == 2 else "found"
 
     @property
     def noise_scale_factor(self) -> float | None:
-        """critical_batch / (B_S - 1), a bound as that is; None where B_S is not known."""
+        """The critical batch size divided by the noise scale B_S - 1; None if that is unknown.
+
+        It is only a bound if `critical_batch` is.
+        """
         if self.noise is None or not self.noise.resolved:
             return None
         return self.critical_batch / (self.noise.b_s - 1.0)
 
     def to_json(self) -> str:
-        """Infinite and undefined numbers become null. Local."""
+        """Serialize the result as JSON, with null for inf and NaN. Local."""
         content = {"format": FORMATS[FILE], **asdict(self)}
         for branch in content["branches"]:
             branch["steps"] = len(branch.pop("losses"))
@@ -187,7 +192,7 @@ class Calibration:
         return json.dumps(_finite(content), indent=1, allow_nan=False) + "\n"
 
     def write(self, folder: Path) -> None:
-        """Into a run folder. Local.
+        """Write the result to calibration.json in a run folder. Local.
 
         Raises:
             WriteError: it cannot be written.
@@ -198,16 +203,19 @@ class Calibration:
             raise cannot_write(folder / FILE, error) from None
 
     def lines(self) -> list[str]:
-        """The outcome in words. Local."""
-        small = self.critical_batch
-        found = {
-            "found": f"critical  {small} samples; {self.too_large} is too large",
-            "at least": f"critical  at least {small} samples; raise --most to see where it ends",
+        """Return text lines with the critical batch size and the suggested setting. Local."""
+        critical = self.critical_batch
+        headline = {
+            "found": f"critical  {critical} samples; {self.too_large} is too large",
+            "at least": f"critical  at least {critical} samples; raise --most to see where it ends",
             "less than twice": f"critical  less than {self.too_large} samples",
         }[self.bound]
         if self.noise is None:
-            return [found, "measured  B_S is not known; with --set batch.measure=on it is measured"]
-        lines = [found, f"measured  {noise_in_words(self.noise)}"]
+            return [
+                headline,
+                "measured  B_S is not known; with --set batch.measure=on it is measured",
+            ]
+        lines = [headline, f"measured  {noise_in_words(self.noise)}"]
         if self.noise_scale_factor is not None:
             note = {"found": "", "at least": "  # or more", "less than twice": "  # or less"}
             factor = f"{self.noise_scale_factor:.3g}{note[self.bound]}"
@@ -216,7 +224,7 @@ class Calibration:
 
 
 def block_means(loss_T: np.ndarray, samples_T: np.ndarray, block: int) -> list[float]:
-    """Mean loss of each block of samples, [] without a step. Local, pure.
+    """Return the mean loss of each fixed-size block of samples; [] without steps. Local, pure.
 
     Args:
         loss_T: Sum of the losses of each step's samples.
@@ -231,7 +239,7 @@ def block_means(loss_T: np.ndarray, samples_T: np.ndarray, block: int) -> list[f
 
 
 def smoothed(means: list[float]) -> float:
-    """Exponential average with weight 1/2, starting at the first. Local, pure."""
+    """Return the exponential moving average (weight 1/2) of the values. Local, pure."""
     average = means[0]
     for mean in means[1:]:
         average = (average + mean) / 2.0
@@ -239,6 +247,7 @@ def smoothed(means: list[float]) -> float:
 
 
 def _finite(content: Any) -> Any:
+    """Replace inf and NaN with None throughout nested dicts and lists."""
     if isinstance(content, dict):
         return {key: _finite(value) for key, value in content.items()}
     if isinstance(content, list):

@@ -1,10 +1,10 @@
-"""The real critical batch of a run: train on from a checkpoint with B, 2 B, 4 B, ... and compare.
+"""Measures a run's critical batch size by training from a checkpoint with B, 2 B, 4 B, ...
 
     branch k   from the checkpoint, over the same samples in the same order, with batches of k B and
-               the step size that the run has at B times f(k)
+               the run's learning rate at B times f(k)
     f(k)       "linear" k, "sqrt" k^(1/2), "none" 1, "adascale" k (phi + B) / (phi + k B) with
                phi = B_S - 1 as measured
-    loss(k)    exponential average, new <- (old + block) / 2, over blocks of `most` B samples, of
+    loss(k)    exponential average, new <- (old + block) / 2, over blocks of `--most` B samples, of
                the mean training loss of a block, each sample's before the update that takes it
     critical   k* B, k* the largest k with loss(j) <= loss(1) + tolerance for all j <= k
     scale      noise_scale_factor = k* B / (B_S - 1), for [batch] kind = "goodput"
@@ -14,7 +14,7 @@ not grow. Once a branch is too large no larger one is trained; one whose loss or
 NaN is too large.
 
 Source: Merrill et al. 2025, arXiv 2505.23971: branches of 2e9 tokens, an exponential average with
-weight 1/2, a tolerance of 0.01, the step size times k for SGD and times the root of k for Adam.
+weight 1/2, a tolerance of 0.01, the learning rate times k for SGD and times sqrt(k) for Adam.
 Differences: the average runs over blocks of the same samples in all branches, not over steps, so
 that the noise of a small batch's loss is not what is compared; all smaller branches must be within
 the tolerance too.
@@ -53,73 +53,75 @@ from hpctrain.trainer.builder import Options, World, open_session
 from hpctrain.trainer.session import Session
 from hpctrain.transport.communicator import Communicator
 
-Say = Callable[[str], None]
-
 
 def calibrate(
-    world: World, loaded: Loaded, checkpoint: Path, wanted: CalibrationRequest, say: Say
+    world: World,
+    loaded: Loaded,
+    checkpoint: Path,
+    request: CalibrationRequest,
+    log: Callable[[str], None],
 ) -> Calibration | None:
-    """Collective. Find the critical batch of a run; writes calibration.json into its folder.
+    """Measure a run's critical batch size and write calibration.json to its folder. Collective.
 
-    Nothing else there is changed.
+    Nothing else in the folder is changed.
 
     Args:
         world: The ranks; their number may differ from the run's.
         loaded: The run's configuration.
-        checkpoint: A run folder, whose newest checkpoint is taken, or one of its checkpoints.
-        wanted: What is tried.
-        say: Called on rank 0 with every line of the report as soon as it is known.
+        checkpoint: A checkpoint, or a run folder, whose newest checkpoint is used.
+        request: The options of the search.
+        log: Called on rank 0 with each line of the report as soon as it is known.
 
     Returns:
-        What was found; None where the ranks were asked to stop, and nothing is written.
+        The result; None if a stop was requested, in which case nothing is written.
 
     Raises:
-        UsageError: there is no checkpoint, the run is running, its ranks go at their own pace, so
-            many samples do not fit, or `wanted.lr` needs a B_S that is not known.
-        NonFinite: the run's own batch diverges.
-        WriteError: the result cannot be written.
+        UsageError: There is no checkpoint, the run is running or asynchronous, the number of
+            samples does not fit, or `request.lr` needs a B_S that is not known.
+        NonFinite: Training diverges at the run's own batch size.
+        WriteError: The result cannot be written.
     """
-    say = say if world.comm.rank == 0 else _say_nothing
-    found = agree_on(checkpoint, world.comm)
-    folder = found.path.parent.parent
+    log = log if world.comm.rank == 0 else lambda line: None
+    ckpt = agree_on(checkpoint, world.comm)
+    folder = ckpt.path.parent.parent
     if world.comm.rank == 0:
         refuse_running(folder)
         require_known_run(folder)
-    quiet = _quiet(loaded, world.comm.size)
+    config = _quiet(loaded, world.comm.size)
     branches: list[Branch] = []
     noise: NoiseEstimate | None = None
-    with open_session(quiet, world, Options(dry_run=True)) as session:
-        _go_back(session, found)
+    with open_session(config, world, Options(dry_run=True)) as session:
+        _go_back(session, ckpt)
         batch, _ = _held(session)
-        samples = choose_samples(wanted, batch, session)
-        rule = wanted.lr or choose_rule(session)
-        say(f"run       {folder} from step {found.step}, {world.comm.size} rank(s)")
-        say(f"branches  {samples:,} samples, step size {rule}, tolerance {wanted.tolerance}")
-        say(HEADINGS)
-        for multiple in wanted.multiples:
+        samples = choose_samples(request, batch, session)
+        rule = request.lr or choose_rule(session)
+        log(f"run       {folder} from step {ckpt.step}, {world.comm.size} rank(s)")
+        log(f"branches  {samples:,} samples, lr scaling {rule}, tolerance {request.tolerance}")
+        log(HEADINGS)
+        for multiple in request.multiples:
             factor = lr_factor(rule, multiple, batch / session.replicas.count, noise)
-            branch = take_branch(session, found, multiple, factor, samples, wanted.most * batch)
+            branch = take_branch(session, ckpt, multiple, factor, samples, request.most * batch)
             if branch is None:
-                say("stopped on request; nothing is written")
+                log("stopped on request; nothing is written")
                 return None
             noise = session.measurement.estimate() if multiple == 1 else noise
             branches.append(branch)
-            say(branch.row(branches[0]))
-            if not wanted.tolerance.allows(branch.loss, branches[0].loss):
+            log(branch.row(branches[0]))
+            if not request.tolerance.allows(branch.loss, branches[0].loss):
                 break
     if math.isinf(branches[0].loss):
         raise NonFinite(
-            f"{folder}: from step {found.step} the run's own batch of {batch} samples comes to a "
+            f"{folder}: from step {ckpt.step} the run's own batch of {batch} samples comes to a "
             "loss or gradient that is inf or NaN; take an earlier checkpoint"
         )
-    within = wanted.tolerance.allows(branches[-1].loss, branches[0].loss)
+    within = request.tolerance.allows(branches[-1].loss, branches[0].loss)
     result = Calibration(
         run=str(folder),
-        step=found.step,
+        step=ckpt.step,
         ranks=world.comm.size,
         samples=samples,
         lr=rule,
-        tolerance=str(wanted.tolerance),
+        tolerance=str(request.tolerance),
         branches=branches,
         too_large=None if within else branches[-1].batch_global,
         noise=noise,
@@ -127,12 +129,12 @@ def calibrate(
     if world.comm.rank == 0:
         result.write(folder)
     for line in [*result.lines(), f"written   {folder / FILE}"]:
-        say(line)
+        log(line)
     return result
 
 
 def refuse_running(folder: Path) -> None:
-    """Local, rank 0.
+    """Raise if the run is still active, since it could delete the checkpoint. Local, rank 0.
 
     Raises:
         UsageError: the run in `folder` is running and may delete the checkpoint.
@@ -145,8 +147,8 @@ def refuse_running(folder: Path) -> None:
         )
 
 
-def choose_samples(wanted: CalibrationRequest, batch: int, session: Session) -> int:
-    """Samples of each branch. Local.
+def choose_samples(request: CalibrationRequest, batch: int, session: Session) -> int:
+    """Return the number of samples to train on at each batch size. Local.
 
     Raises:
         UsageError: they do not fit (`CalibrationRequest.samples_for`), or branches of this run
@@ -155,31 +157,31 @@ def choose_samples(wanted: CalibrationRequest, batch: int, session: Session) -> 
     clock, left = session.clock, math.inf
     if clock.own_pace:
         raise UsageError(
-            "with asynchronous [[sync]] rules ranks go at their own pace, and branches would not "
-            "take the same samples; calibrate a run whose rules meet"
+            "with asynchronous [[sync]] rules ranks advance independently, so branches would not "
+            "take the same samples; calibrate a run with synchronous rules"
         )
     if session.lr.schedule not in ("constant", "step"):  # the others end where the run does
         left = clock.total_samples - clock.samples
-    return wanted.samples_for(batch, clock.samples_per_epoch, left)
+    return request.samples_for(batch, clock.samples_per_epoch, left)
 
 
 def choose_rule(session: Session) -> LrRule:
-    """How the step size follows the batch where that is not given. Local."""
+    """Return the default learning-rate scaling: linear for SGD, otherwise sqrt. Local."""
     name = session.run.optimiser.kind.rpartition(":")[2].lower()
     return "linear" if name.endswith("sgd") else "sqrt"
 
 
 def lr_factor(rule: LrRule, multiple: int, batch: float, noise: NoiseEstimate | None) -> float:
-    """f(k): what the step size is multiplied by. Local, pure.
+    """Return the learning-rate multiplier f(k) for a batch k times as large. Local, pure.
 
     Args:
-        rule: How it follows the batch.
+        rule: The scaling rule.
         multiple: k.
-        batch: Samples of an update at k = 1.
-        noise: As measured; only "adascale" needs it, and not at k = 1.
+        batch: Samples per update at k = 1.
+        noise: The measured gradient noise; only "adascale" needs it, for k > 1.
 
     Raises:
-        UsageError: it is needed and not known.
+        UsageError: The noise is needed but not known.
     """
     if rule == "adascale" and multiple > 1:
         if noise is None or not noise.resolved:
@@ -194,40 +196,42 @@ def lr_factor(rule: LrRule, multiple: int, batch: float, noise: NoiseEstimate | 
 
 def take_branch(
     session: Session,
-    found: manifest.VerifiedCheckpoint,
+    checkpoint: manifest.VerifiedCheckpoint,
     multiple: int,
     factor: float,
     samples: int,
     block: int,
 ) -> Branch | None:
-    """Collective. Train over `samples` from the checkpoint with `multiple` times the batch.
+    """Train from the checkpoint with a multiple of the batch size and record the losses.
+
+    Collective.
 
     Args:
         session: The run; its state is overwritten.
-        found: The checkpoint.
-        multiple: Of the run's batch.
-        factor: Of the run's step size.
-        samples: Where the branch ends.
-        block: Samples of a block of the smoothed loss.
+        checkpoint: The checkpoint to start from.
+        multiple: The factor on the run's batch size.
+        factor: The factor on the run's learning rate.
+        samples: The number of samples to train on.
+        block: Samples per block of the smoothed loss.
 
     Returns:
-        None where the ranks were asked to stop.
+        None if a stop was requested.
     """
-    _go_back(session, found)
+    _go_back(session, checkpoint)
     batch_global, gain = _held(session)
     sums_T2: list[tuple[float, float]] = []
     lrs: list[float] = []
-    left, diverged = samples, False
+    remaining, diverged = samples, False
     try:
-        while left > 0:
+        while remaining > 0:
             began = time.perf_counter()
-            batch = session.loader.next(multiple * batch_global, left)
-            as_one = replace(batch, batch_replica=max(1, round(batch.batch_replica / multiple)))
-            lrs.append(session.lr_for(as_one, gain * factor))
-            own, news = take_step(session, batch, lrs[-1], began)
-            left -= batch.batch_global
-            sums_T2.append((own.loss, own.samples))
-            if session.stop_reason(news):
+            batch = session.loader.next(multiple * batch_global, remaining)
+            unscaled = replace(batch, batch_replica=max(1, round(batch.batch_replica / multiple)))
+            lrs.append(session.lr_for(unscaled, gain * factor))
+            local, update = take_step(session, batch, lrs[-1], began)
+            remaining -= batch.batch_global
+            sums_T2.append((local.loss, local.samples))
+            if session.stop_reason(update):
                 return None
     except NonFinite:
         diverged = True
@@ -251,9 +255,9 @@ def take_branch(
 
 
 def _quiet(loaded: Loaded, ranks: int) -> Loaded:
-    """The run without a display, and with the micro-batches it has at its own batch.
+    """Return the run's configuration with a fixed micro-batch size and no progress display.
 
-    Its weights are those of the checkpoint: the file of `model.start` may be gone.
+    `model.start` is cleared: the weights come from the checkpoint, and that file may be gone.
     """
     run = loaded.run
     micro = run.batch.micro_for(ranks) or -(-run.batch.batch_global // ranks)
@@ -265,17 +269,17 @@ def _quiet(loaded: Loaded, ranks: int) -> Loaded:
     return replace(loaded, run=run.model_copy(update=changed))
 
 
-def _go_back(session: Session, found: manifest.VerifiedCheckpoint) -> None:
-    """Collective. The state of the checkpoint, as a run that continues from it has it."""
+def _go_back(session: Session, ckpt: manifest.VerifiedCheckpoint) -> None:
+    """Restore the training state from the checkpoint, exactly as a resume does. Collective."""
     session.agreement.restart()
     session.random.seed_rank(0)
-    session.load(restore.load(found.path, session.comm.rank, session.comm.size, session.parts()))
-    if found.size != session.comm.size:
+    session.load(restore.load(ckpt.path, session.comm.rank, session.comm.size, session.parts()))
+    if ckpt.size != session.comm.size:
         session.random.seed_rank(session.clock.samples)
 
 
 def _held(session: Session) -> tuple[int, float]:
-    """The batch at the checkpoint, and what the step size is multiplied by."""
+    """Return the checkpoint's global batch size and its learning-rate multiplier."""
     counters = session.batch.state().counters
     batch = int(counters.get("batch_global") or session.run.batch.batch_global)
     return batch, float(counters.get("gain") or 1.0)
@@ -284,11 +288,7 @@ def _held(session: Session) -> tuple[int, float]:
 def _summed(
     sums_T2: list[tuple[float, float]], comm: Communicator
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Losses and samples of every step, over all ranks."""
+    """All-reduce each step's loss sum and sample count, and return both arrays. Collective."""
     sums = np.array(sums_T2, dtype=np.float64).reshape(-1, 2)
     comm.allreduce(sums)
     return sums[:, 0].copy(), sums[:, 1].copy()
-
-
-def _say_nothing(line: str) -> None:
-    """On ranks other than 0."""

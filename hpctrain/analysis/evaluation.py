@@ -1,4 +1,4 @@
-"""The held-out loss of a run's model, on its own held-out set or on another."""
+"""Evaluates a checkpoint on the run's validation set or on other data, for `hpctrain evaluate`."""
 
 from __future__ import annotations
 
@@ -19,38 +19,38 @@ from hpctrain.trainer.custom_metrics import OwnMetrics
 
 @dataclass(frozen=True)
 class Evaluation:
-    """Equal on all ranks."""
+    """The validation metrics of one checkpoint; identical on all ranks."""
 
     checkpoint: str
     step: int
     samples: int
-    """Of the held-out set."""
+    """Size of the validation set."""
     results: dict[str, float]
-    """loss, accuracy or rmse where the task has one, and numbers of `evaluate.metrics`."""
+    """The loss, the accuracy or rmse if the task has one, and the `evaluate.metrics` values."""
 
 
 def evaluate_run(loaded: Loaded, world: World, checkpoint: Path) -> Evaluation:
-    """Collective. Nothing is trained or written.
+    """Compute a checkpoint's validation metrics without training or writing. Collective.
 
     Args:
-        loaded: The run's configuration, whose [data] may be another.
+        loaded: The run's configuration; its [data] section may be replaced.
         world: The ranks that share the work.
-        checkpoint: A run, whose newest checkpoint is taken, or a checkpoint.
+        checkpoint: A checkpoint, or a run folder, whose newest checkpoint is used.
 
     Raises:
-        UsageError: no such checkpoint.
-        ConfigError: it is of another model.
-        DataError: it is damaged, or data are missing.
+        UsageError: There is no such checkpoint.
+        ConfigError: The checkpoint is of another model.
+        DataError: The checkpoint is corrupt, or data is missing.
     """
-    found = agree_on(checkpoint, world.comm)
-    if folder := run_of(found.path):
+    ckpt = agree_on(checkpoint, world.comm)
+    if folder := run_of(ckpt.path):
         loaded = replace(loaded, run=as_begun(loaded.run, folder))
     with open_session(loaded, world, Options(dry_run=True)) as session:
         try:
-            session.flat.load_state(restore.load_model(found.path))
+            session.flat.load_state(restore.load_model(ckpt.path))
         except ConfigError as error:
-            raise ConfigError(f"{found.path}: {error}") from None
+            raise ConfigError(f"{ckpt.path}: {error}") from None
         with torch.no_grad(), session.views.average():
-            own = OwnMetrics(session)
-            results = measure(session, session.comm, own.see) | own.found(session.comm)
-        return Evaluation(str(found.path), found.step, len(session.data.test), results)
+            custom = OwnMetrics(session)
+            results = measure(session, session.comm, custom.see) | custom.found(session.comm)
+        return Evaluation(str(ckpt.path), ckpt.step, len(session.data.test), results)

@@ -1,4 +1,4 @@
-"""What each of many ranks will need of memory, found by one process without MPI or GPU."""
+"""Estimates the memory that each rank of a run needs, in one process without MPI or a GPU."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 def memory_need(loaded: Loaded, ranks: int) -> list[str]:
-    """Take one gradient of one rank's share of a batch, on the processor; in words. Local.
+    """Run one rank's forward and backward pass on the CPU and return a memory report. Local.
 
     Args:
         loaded: The configuration.
-        ranks: That will share a batch.
+        ranks: The number of ranks that will share each batch.
 
     Raises:
-        HpctrainError: data or model do not fit, as in a run.
+        HpctrainError: The data or the model is invalid, as in a real run.
     """
     run = loaded.run
     share = max(1, run.batch.batch_global // ranks)
-    tables = {
+    sections = {
         "batch": run.batch.starting_with(share),
         "train": run.train.model_copy(update={"device": "cpu", "precision": "float32"}),
         "record": run.record.model_copy(update={"progress": "none"}),
     }
-    alone = replace(loaded, run=run.model_copy(update=tables))
+    local = replace(loaded, run=run.model_copy(update=sections))
 
-    def one(comm: Communicator) -> list[str]:
+    def measure(comm: Communicator) -> list[str]:
         options = Options(dry_run=True)
-        with memory_report.explained(comm), open_session(alone, World(comm), options) as session:
+        with memory_report.explained(comm), open_session(local, World(comm), options) as session:
             gradient(session, session.loader.next(share, session.clock.samples_left))
             return memory_report.report(session, ranks)
 
     try:
-        return run_threads(1, one)[0]
+        return run_threads(1, measure)[0]
     except RankError as error:
         raise error.__cause__ or error from None

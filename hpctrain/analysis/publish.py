@@ -1,8 +1,8 @@
-"""`hpctrain publish`: what a run records, sent to a tracker from a login node.
+"""Uploads a run's metrics to MLflow or Weights & Biases from a login node (`hpctrain publish`).
 
-Nothing of it runs inside the job: it reads the run folder, and keeps beside the record, in
-published.json, which run of the tracker it is and up to which step it was sent. So the same command
-sends only what is new, and a run that was resumed goes on in the tracker as one.
+Nothing here runs inside the job. It reads the run folder and stores the tracker's run id and the
+last uploaded step in published.json. Repeating the command therefore uploads only new steps, and a
+resumed run remains one run in the tracker.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ _KINDS = {"step": "train", "eval": "eval"}
 _NO_METRICS = {"kind", "time_s", "attempt", "step", "format"}
 _ENDED = ("complete", "failed")
 _AT_ONCE = 500
-"""Steps that are sent before it is written down how far the tracker has the run."""
+"""Number of steps uploaded between two updates of published.json."""
 _MOST_TRIES = 10
 _LOOKED_AT = 10_000
-"""Lines that are searched for the last one that was sent, before the whole record is read."""
+"""Lines searched backwards for the last uploaded step before the whole file is read instead."""
 
 
 @dataclass(frozen=True)
 class Point:
-    """The numbers of one step."""
+    """The metric values of one training step, with its timestamp."""
 
     step: int
     time_s: float
@@ -51,35 +51,35 @@ class Point:
 
 
 class Tracker(ABC):
-    """Where runs are sent to. All methods are local."""
+    """Interface to an experiment tracker, such as MLflow, that receives a run's metrics. Local."""
 
     starts_over = False
-    """Whether what is sent replaces what was sent before."""
+    """True if each upload replaces the earlier ones, so it must contain the whole run."""
     answers = True
-    """Whether numbers are there when `send` returns; else they are after `end`."""
+    """True if metrics are stored when `log_metrics` returns, False if only after `end_run`."""
 
     @abstractmethod
-    def begin(self, name: str, settings: Mapping[str, str], known: str | None) -> str:
-        """A new run, or the `known` one again; its id there."""
+    def begin(self, name: str, settings: Mapping[str, str], run_id: str | None) -> str:
+        """Create a run in the tracker, or reopen the one with `run_id`; return its id."""
 
     def describe(self, settings: Mapping[str, str]) -> None:  # noqa: B027 - not all need it
-        """Send the configuration of a new run, where `begin` does not."""
+        """Upload the configuration of a new run, unless `start_run` already does."""
 
     @abstractmethod
     def send(self, points: Sequence[Point]) -> None:
-        """Numbers of later and later steps."""
+        """Upload the metrics of several steps, in ascending order of step."""
 
     @abstractmethod
     def end(self, state: str) -> None:
-        """What status.json says now: "running" leaves the run open."""
+        """Set the tracker run's final state from status.json; "running" leaves it open."""
 
 
 class MlflowTracker(Tracker):
-    """An MLflow server or folder, through its client.
+    """Uploads metrics to an MLflow server or local store through the MLflow client.
 
     Args:
-        url: As `MLFLOW_TRACKING_URI`, which is taken where it is "".
-        project: The experiment.
+        url: The tracking URI; "" uses `MLFLOW_TRACKING_URI`.
+        project: The experiment name.
     """
 
     _MOST_METRICS, _MOST_PARAMS, _LONGEST = 1000, 100, 6000
@@ -95,14 +95,16 @@ class MlflowTracker(Tracker):
         self._metric, self._param = Metric, Param
         self._project, self._id = project, ""
 
-    def begin(self, name: str, settings: Mapping[str, str], known: str | None) -> str:
-        if known:
-            self._client.update_run(known, status="RUNNING")
-            self._id = known
-            return known
-        found = self._client.get_experiment_by_name(self._project)
-        place = found.experiment_id if found else self._client.create_experiment(self._project)
-        self._id = str(self._client.create_run(place, run_name=name).info.run_id)
+    def begin(self, name: str, settings: Mapping[str, str], run_id: str | None) -> str:
+        if run_id:
+            self._client.update_run(run_id, status="RUNNING")
+            self._id = run_id
+            return run_id
+        existing = self._client.get_experiment_by_name(self._project)
+        exp_id = (
+            existing.experiment_id if existing else self._client.create_experiment(self._project)
+        )
+        self._id = str(self._client.create_run(exp_id, run_name=name).info.run_id)
         return self._id
 
     def describe(self, settings: Mapping[str, str]) -> None:
@@ -125,13 +127,14 @@ class MlflowTracker(Tracker):
 
 
 class WandbTracker(Tracker):
-    """Weights & Biases. With WANDB_MODE=offline it writes a folder that `wandb sync` sends.
+    """Uploads metrics to Weights & Biases.
 
-    Of several such folders of one run the last one counts there, so each holds the whole run.
+    With WANDB_MODE=offline it writes a folder for `wandb sync`. Only the last folder of a run
+    counts there, so each one holds the whole run.
 
     Args:
-        url: Of a server of one's own; "": as the environment says.
-        project: The project.
+        url: The URL of a self-hosted server; "" uses the environment's setting.
+        project: The project name.
     """
 
     answers = False
@@ -147,11 +150,11 @@ class WandbTracker(Tracker):
         self._project = project
         self._run: Any = None
 
-    def begin(self, name: str, settings: Mapping[str, str], known: str | None) -> str:
+    def begin(self, name: str, settings: Mapping[str, str], run_id: str | None) -> str:
         self._run = self._wandb.init(
             project=self._project,
             name=name,
-            id=known,
+            id=run_id,
             resume="allow",
             config=dict(settings),
             settings=self._settings,
@@ -173,7 +176,7 @@ TRACKERS: dict[Kind, Callable[[str, str], Tracker]] = {
 
 
 def connect(to: Kind, url: str, project: str) -> Tracker:
-    """The tracker, through its client. Local.
+    """Create the MLflow or W&B client for uploading metrics. Local.
 
     Raises:
         BackendError: the client is missing, or refuses.
@@ -183,71 +186,71 @@ def connect(to: Kind, url: str, project: str) -> Tracker:
 
 
 def publish(run: Path, to: Kind, tracker: Tracker) -> tuple[int, str]:
-    """Send what is new. Local. Whatever happens on the way, the next call goes on with the run.
+    """Upload a run's new metrics to the tracker; after a failure, the next call resumes. Local.
 
     Returns:
-        How many steps had numbers to send, and the run's id in the tracker.
+        The number of steps uploaded, and the run's id in the tracker.
 
     Raises:
-        UsageError: there is no record.
-        DataError: published.json is damaged.
-        NewerFormat: a newer hpctrain wrote it.
-        BackendError: the tracker refuses, or does not answer.
+        UsageError: The folder has no metrics.jsonl.
+        DataError: published.json is corrupt.
+        NewerFormat: A newer hpctrain wrote it.
+        BackendError: The tracker rejects the upload or does not respond.
         WriteError: published.json cannot be written.
     """
-    record, file = run / "metrics.jsonl", run / SENT
-    if not record.is_file():
-        raise UsageError(f"{run}: no run with a record")
-    for path in (record, file):
+    metrics, file = run / "metrics.jsonl", run / SENT
+    if not metrics.is_file():
+        raise UsageError(f"{run}: no run with a metrics.jsonl")
+    for path in (metrics, file):
         require_known(path, path.name)
     sent = _sent(file) if file.exists() else {}
-    mine: dict[str, Any] = {} if _is_copy(run, to, sent.get(to, {})) else sent.get(to, {})
+    progress: dict[str, Any] = {} if _is_copy(run, to, sent.get(to, {})) else sent.get(to, {})
 
-    def remember(**news: object) -> None:
-        mine.update(news)
-        told = sent | {"format": FORMATS[SENT], to: mine}
+    def save_progress(**changes: object) -> None:
+        progress.update(changes)
+        content = sent | {"format": FORMATS[SENT], to: progress}
         try:
-            write_durably(file, json.dumps(told, indent=1).encode())
+            write_durably(file, json.dumps(content, indent=1).encode())
         except OSError as error:
             raise cannot_write(file, error) from None
 
     status, settings = read_status(run), settings_of(run)
-    points = list(new_points(record, -1 if tracker.starts_over else int(mine.get("step", -1))))
+    points = list(new_points(metrics, -1 if tracker.starts_over else int(progress.get("step", -1))))
     if status is None or status.state not in _ENDED:
         points = points[:-1]  # an evaluation of that step may follow
     with _speaking_for(to):
-        known = tracker.begin(run.resolve().name, settings, mine.get("id"))
+        run_id = tracker.begin(run.resolve().name, settings, progress.get("id"))
         try:
-            if known != mine.get("id"):
-                remember(step=-1, described=False)
-            remember(id=known, run=str(run.resolve()))
-            if not mine.get("described", True):
+            if run_id != progress.get("id"):
+                save_progress(step=-1, described=False)
+            save_progress(id=run_id, run=str(run.resolve()))
+            if not progress.get("described", True):
                 tracker.describe(settings)
-                remember(described=True)
+                save_progress(described=True)
             for start in range(0, len(points), _AT_ONCE):
                 part = points[start : start + _AT_ONCE]
                 tracker.send(part)
                 if tracker.answers:
-                    remember(step=part[-1].step)
+                    save_progress(step=part[-1].step)
         except BaseException:
             with suppress(Exception):
                 tracker.end("running")
             raise
         tracker.end(status.state if status else "running")
     if points:
-        remember(step=points[-1].step)
-    return len(points), known
+        save_progress(step=points[-1].step)
+    return len(points), run_id
 
 
 def follow(
-    run: Path, to: Kind, make: Callable[[], Tracker], every_s: float, say: Callable[[str], None]
+    run: Path, to: Kind, make: Callable[[], Tracker], every_s: float, log: Callable[[str], None]
 ) -> None:
-    """`publish` again and again, until the run is complete. Local.
+    """Upload a run's new metrics periodically until the run has ended. Local.
 
-    What goes wrong after the first time is said, and tried again.
+    Errors after the first successful upload are logged and retried.
 
     Raises:
-        BackendError: the first time, or ten times in a row once the run is over.
+        BackendError: The first upload fails, or ten in a row after the run has ended.
     """
     failed, worked = 0, False
     while True:
@@ -256,15 +259,15 @@ def follow(
         try:
             tracker = make()
             if ended or not tracker.starts_over:
-                say(f"{publish(run, to, tracker)[0]} steps sent")
+                log(f"{publish(run, to, tracker)[0]} steps sent")
             elif not worked:
-                say(f"{to} is offline: the whole run is written when it is over")
+                log(f"{to} is offline: the whole run is written when it is over")
             failed, worked = 0, True
         except BackendError as error:
             failed += 1
             if not worked or (ended and failed >= _MOST_TRIES):
                 raise
-            say(f"{error}; tried again in {every_s:g} s")
+            log(f"{error}; tried again in {every_s:g} s")
         if ended and not failed:
             return
         time.sleep(every_s)
@@ -272,7 +275,10 @@ def follow(
 
 @contextmanager
 def _speaking_for(to: Kind) -> Iterator[None]:
-    """What a tracker's client raises, in its last sentence: that is where the remedy stands."""
+    """Convert a tracker client's exceptions to `BackendError`.
+
+    Only the last sentence of the message is kept, since that is where the remedy stands.
+    """
     try:
         yield
     except HpctrainError:
@@ -283,44 +289,44 @@ def _speaking_for(to: Kind) -> Iterator[None]:
         ) from None
     except Exception as error:
         lines = [line.strip() for line in str(error).splitlines() if line.strip()]
-        said = re.split(r"(?<=[.!?]) ", lines[-1])[-1] if lines else type(error).__name__
-        raise BackendError(f"--to {to}: {said.rstrip('.')}") from error
+        message = re.split(r"(?<=[.!?]) ", lines[-1])[-1] if lines else type(error).__name__
+        raise BackendError(f"--to {to}: {message.rstrip('.')}") from error
 
 
 def _sent(file: Path) -> dict[str, Any]:
-    """What was sent, by tracker."""
+    """Read published.json and return the upload progress by tracker name."""
     with suppress(ValueError, RecursionError, AttributeError):
-        found = json.loads(read_small(file))
-        parts = [part for name, part in found.items() if name != "format"]
+        state = json.loads(read_small(file))
+        parts = [part for name, part in state.items() if name != "format"]
         if all(isinstance(part, dict) and isinstance(part.get("step"), int) for part in parts):
-            return dict(found)
+            return dict(state)
     raise DataError(
         f"{file}: is damaged, so nobody can tell what the tracker has; remove the file, and all "
         "is sent as a new run"
     )
 
 
-def _is_copy(run: Path, to: Kind, mine: Mapping[str, Any]) -> bool:
-    """Whether another folder sent this to the tracker, and is still there to go on with it."""
+def _is_copy(run: Path, to: Kind, progress: Mapping[str, Any]) -> bool:
+    """Return True if the upload state was copied from another run folder that still uses it."""
     try:
-        origin = Path(mine["run"])
-        there = json.loads(read_small(origin / SENT))[to]["id"]
+        origin = Path(progress["run"])
+        origin_id = json.loads(read_small(origin / SENT))[to]["id"]
     except (KeyError, OSError, ValueError, TypeError):
         return False
-    return origin != run.resolve() and there == mine["id"]
+    return origin != run.resolve() and origin_id == progress["id"]
 
 
 def settings_of(run: Path) -> dict[str, str]:
-    """Every key of the configuration as text; {} for a script's own run. Local."""
+    """Return a run's configuration as flat key-to-text pairs; {} for a custom loop. Local."""
     try:
         return {key: text for key, text, _ in load(run / "config.toml").rows()}
     except ConfigError:
         return {}
 
 
-def new_points(record: Path, after: int) -> Iterator[Point]:
-    """The numbers of the steps after `after`, in order; evaluations have lines of their own."""
-    lines = [line for line in _lines_after(record, after) if line.get("kind") in _KINDS]
+def new_points(path: Path, after: int) -> Iterator[Point]:
+    """Yield the merged training and evaluation metrics of each step after `after`, in order."""
+    lines = [line for line in _lines_after(path, after) if line.get("kind") in _KINDS]
     for step, group in groupby(lines, key=lambda line: int(line.get("step") or 0)):
         numbers: dict[str, float] = {}
         at = 0.0
@@ -331,23 +337,24 @@ def new_points(record: Path, after: int) -> Iterator[Point]:
             yield Point(step, at, numbers)
 
 
-def _lines_after(record: Path, after: int) -> Sequence[Line]:
-    found: list[Line] = []
+def _lines_after(path: Path, after: int) -> Sequence[Line]:
+    """Return the metrics rows after a step, reading only the file's tail if possible."""
+    tail: list[Line] = []
     if after >= 0:
-        for number, (_, raw) in enumerate(newest_first(record)):
+        for number, (_, raw) in enumerate(newest_first(path)):
             line = checked(parse(raw))
             if line and line.get("step", 0) <= after:
-                return found[::-1]
+                return tail[::-1]
             if number > _LOOKED_AT:
                 break
             if line:
-                found.append(line)
-    whole = (checked(line) for line in read(record))
-    return [line for line in whole if line and line.get("step", 0) > after]
+                tail.append(line)
+    rows = (checked(line) for line in read(path))
+    return [line for line in rows if line and line.get("step", 0) > after]
 
 
 def _numbers(line: Line) -> dict[str, float]:
-    """By name, such as train/loss; what is not known is left out."""
+    """Return a row's numeric values under names such as train/loss, omitting unknown ones."""
     flat = {name: value for name, value in line.items() if name not in _NO_METRICS}
     for name in ("sync", "regulariser", "metrics"):
         flat |= flat.pop(name, None) or {}

@@ -1,7 +1,8 @@
-"""Data sources by name: one file per `kind`, each a config table with a `load(node, seed)`.
+"""Dataset loading, sampling and batching for the built-in trainer.
 
-One copy of a set per node. Which samples a step takes is decided by `order.SampleOrder`, and
-`loader.Loader` makes batches of them ahead of time.
+Each `data.kind` has a configuration class in `config.py`, whose `load(node, seed)` calls a reader
+in `sources/`. A node holds one copy of a dataset. `sampler.GlobalBatchSampler` decides which
+samples each step uses, and `loader.Loader` prefetches them as batches.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Samples that are rows of arrays: kept compact, converted batch by batch."""
+"""An in-memory dataset backed by NumPy arrays, converted to tensors one batch at a time."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ _CHUNK_ROWS = 64
 
 @dataclass(frozen=True)
 class ArraySamples:
-    """Rows of `inputs` and `targets`, a `Samples`.
+    """A `Samples` dataset whose samples are the rows of two in-memory NumPy arrays.
 
     Args:
         inputs: (n, *input_shape) uint8 or float32.
         targets: (n,) uint8 or int64 classes, or (n, outputs) float32 values.
-        mean_C, std_C: uint8 inputs only: mean and standard deviation in stored units, of each
-            channel or one for all; a batch holds (stored - mean) / std in float32.
-        augment_seed: crop and flip each image at random under this seed; None = never.
+        mean_C, std_C: For uint8 inputs: mean and standard deviation in stored units, per channel
+            or one for all. A batch holds (stored - mean) / std in float32.
+        augment_seed: Seed of the random crop and flip; None disables augmentation.
     """
 
     inputs: np.ndarray
@@ -40,7 +40,7 @@ class ArraySamples:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the rows."""
+        """Memory used by the input and target arrays, in bytes."""
         return self.inputs.nbytes + self.targets.nbytes
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
@@ -48,14 +48,14 @@ class ArraySamples:
         return self.expand(inputs), targets
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        import torch  # not at the top: `hpctrain check` reads tables without it
+        import torch  # not at the top: `hpctrain check` must run without torch
 
         inputs = np.take(self.inputs, indices, axis=0)
         if self.augment_seed is not None:
             inputs = crop_flip(inputs, self.augment_seed, epoch, indices)
         targets = np.take(self.targets, indices, axis=0)
-        kind = np.float32 if targets.dtype.kind == "f" else np.int64
-        return torch.from_numpy(inputs), torch.from_numpy(targets.astype(kind, copy=False))
+        dtype = np.float32 if targets.dtype.kind == "f" else np.int64
+        return torch.from_numpy(inputs), torch.from_numpy(targets.astype(dtype, copy=False))
 
     def expand(self, inputs: Tensor) -> Tensor:
         return normalised(inputs, self.mean_C, self.std_C)
@@ -65,7 +65,7 @@ class ArraySamples:
 
 
 def normalised(inputs: Tensor, mean_C: tuple[float, ...], std_C: tuple[float, ...]) -> Tensor:
-    """(stored - mean) / std of uint8 inputs in float32; others as they are. Local."""
+    """Convert uint8 images to float32 as (x - mean) / std; pass other dtypes through. Local."""
     import torch
 
     if inputs.dtype != torch.uint8:
@@ -79,7 +79,10 @@ def normalised(inputs: Tensor, mean_C: tuple[float, ...], std_C: tuple[float, ..
 def _constants(
     mean_C: tuple[float, ...], std_C: tuple[float, ...], dimensions: int, device: torch.device
 ) -> tuple[Tensor, Tensor]:
-    """Mean and 1 / deviation of each channel, made once: a copy to a GPU waits for it."""
+    """Return the per-channel mean and 1 / std as tensors on `device`.
+
+    They are cached because copying them to a GPU blocks the host.
+    """
     import torch
 
     shape = (-1, *[1] * (dimensions - 2))
@@ -89,10 +92,10 @@ def _constants(
 
 
 def moments(images_NC: np.ndarray) -> tuple[list[float], list[float]]:
-    """Mean and standard deviation of each channel of uint8 images (N, C, ...). Local.
+    """Return the per-channel mean and standard deviation of uint8 images (N, C, ...). Local.
 
-    Sums of integers in float64, exact up to 1e11 pixels and so the same in any order; a channel
-    that never varies gets a deviation of 1.
+    The sums are of integers in float64, so they are exact, and independent of order, up to 1e11
+    pixels. A constant channel gets a standard deviation of 1.
     """
     channels = images_NC.shape[1]
     sums_C, squares_C = np.zeros(channels), np.zeros(channels)

@@ -19,13 +19,13 @@ PAD = 4
 
 
 def crop_flip(images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndarray) -> np.ndarray:
-    """Cropped and flipped copies of the images, contiguous. Local.
+    """Return contiguous, randomly cropped and horizontally flipped copies of the images. Local.
 
     Args:
         images_BCHW: more than `PAD` pixels high and wide.
-        seed: of the run.
-        epoch: in which the images are used.
-        samples_B: each image's sample number, which its random draw hangs on.
+        seed: the run's seed.
+        epoch: the current epoch.
+        samples_B: each image's index in the dataset, which determines its crop and flip.
     """
     if not len(images_BCHW):
         return images_BCHW
@@ -39,16 +39,17 @@ def crop_flip(images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndar
 
 
 def draw(seed: int, epoch: int, samples_B: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Row and column of each crop's corner, 0 to 2·PAD, and whether it is mirrored. Local."""
+    """Return each image's random crop offsets (top, left; 0 to 2·PAD) and flip flag. Local."""
     bits_B = sample_bits(Purpose.AUGMENT, seed, epoch, samples_B)
-    places = np.uint64(2 * PAD + 1)
-    low = np.uint64(0xFFFFFFFF >> 4)  # 28 bits: the bias of the 9 places is below 1e-7
-    top_B = ((bits_B & low) * places >> np.uint64(28)).astype(np.intp)
-    left_B = ((bits_B >> np.uint64(28) & low) * places >> np.uint64(28)).astype(np.intp)
+    n_offsets = np.uint64(2 * PAD + 1)
+    mask = np.uint64(0xFFFFFFFF >> 4)  # 28 bits: the bias of the 9 offsets is below 1e-7
+    top_B = ((bits_B & mask) * n_offsets >> np.uint64(28)).astype(np.intp)
+    left_B = ((bits_B >> np.uint64(28) & mask) * n_offsets >> np.uint64(28)).astype(np.intp)
     return top_B, left_B, (bits_B >> np.uint64(63)).astype(bool)
 
 
 def _reflect(images_BCHW: np.ndarray) -> np.ndarray:
+    """Pad the images by `PAD` pixels on each side, by reflection."""
     count, channels, height, width = images_BCHW.shape
     shape = (count, channels, height + 2 * PAD, width + 2 * PAD)
     padded = np.empty(shape, images_BCHW.dtype)

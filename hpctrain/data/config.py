@@ -1,6 +1,7 @@
-"""What a table [data] may say: a class per `kind`, whose fields are its keys.
+"""The [data] configuration section: one class per `data.kind`, with one field per TOML key.
 
-A table loads no torch. It imports what reads the data when it loads them; how is told there.
+This module does not import torch. Each `load` imports its reader from `sources/`, where the file
+format is documented.
 """
 
 from __future__ import annotations
@@ -23,26 +24,26 @@ if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator
 
 Partition = Literal["iid", "shard", "dirichlet"]
-"""How samples are dealt out to ranks; `partition.py` describes the forms."""
+"""Strategy for dividing the training samples among ranks; see `partition.py`."""
 
 
 class Source(Table):
-    """Where data lie and how they are dealt out to ranks."""
+    """Base class of the [data] section: the data's location and its partition among ranks."""
 
     root: str = ""
-    """Folder that relative paths start from; by default they are looked for in $HPCTRAIN_DATA, then
-    in the working directory."""
+    """Base folder for relative paths. By default they are searched in $HPCTRAIN_DATA, then in the
+    working directory.
+    """
     partition: Partition = "iid"
-    """iid: one global random order; shard, dirichlet: a fixed part of the samples for each rank."""
+    """iid: one global shuffle; shard, dirichlet: each rank keeps a fixed subset of the samples."""
     alpha: float | None = Field(default=None, gt=0)
     """Concentration of partition = "dirichlet": small = few classes per rank, large = even."""
     prefetch: int = Field(default=1, ge=0, le=64)
-    """Batches that a background thread makes ahead; 0 = none."""
+    """Number of batches that a background thread prefetches; 0 = none."""
     limit_train: int | None = Field(default=None, ge=1)
-    """Keep only the first so many training samples, for short runs; `images` keeps some of each
-    class."""
+    """Use only the first N training samples, for short runs; `images` keeps some of each class."""
     limit_test: int | None = Field(default=None, ge=1)
-    """The same for held-out samples."""
+    """Use only the first N validation samples."""
 
     @model_validator(mode="after")
     def _partition_fits(self) -> Source:
@@ -60,49 +61,49 @@ class Source(Table):
 
     @abstractmethod
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """Collective over the node. The training and the held-out set.
+        """Load the training and validation sets. Collective over the node.
 
         Args:
-            node: The ranks of one node, which share a copy.
-            seed: Of the run.
+            node: The ranks of one node, which share one copy of the data.
+            seed: The run's seed.
 
         Raises:
-            DataError: a file is missing, cut short, corrupt or not what it should be.
-            ConfigError: a key does not fit the data.
+            DataError: A file is missing, truncated, corrupt or in the wrong format.
+            ConfigError: A key does not match the data.
         """
 
     def read_by(self, processes: int) -> Source:
-        """The same data, read by so many processes of each rank where no key says it. Local."""
+        """Return this configuration with `processes` data workers per rank, if unset. Local."""
         return self
 
     def in_pairs(self) -> Source:
-        """The same data, for a model that takes only (input, target) pairs. Local."""
+        """Return this configuration for a model that takes only (input, target) pairs. Local."""
         return self
 
     def described(self) -> str:
-        """The keys that say which data these are, for people; touches no file. Local."""
-        given = {"kind"} | self.model_fields_set
+        """Format the keys that identify the dataset as one line, without any file I/O. Local."""
+        explicit = {"kind"} | self.model_fields_set
         texts = [
             f"{name} = {json.dumps(value, default=str)}"
             for name, value in self
-            if name in given and isinstance(value, str | dict)
+            if name in explicit and isinstance(value, str | dict)
         ]
         return shorten(", ".join(texts), 200, placeholder=" ...")
 
     def files(self) -> dict[str, Path]:
-        """The file or folder that each key names; of data without any nothing. Local.
+        """Return the path of each data file or folder, by the config key that names it. Local.
 
         Raises:
-            DataError: one is missing.
+            DataError: One of them is missing.
         """
         from hpctrain.data.required_files import files_of
 
         return files_of(self)
 
     def missing(self, environment: Mapping[str, str] = os.environ) -> str | None:
-        """Say which files are missing here and how to get them; None if there are none. Local.
+        """Return a message on missing data files and how to get them, or None. Local.
 
-        It loads no torch and reads no data. What a user's own function reads is not known.
+        It imports no torch and reads no data. Files that a custom function opens are not checked.
 
         Args:
             environment: The environment of the run, for $HPCTRAIN_DATA.
@@ -114,18 +115,21 @@ class Source(Table):
         return missing_data(self, environment)
 
     def _has_labels(self) -> bool:
+        """Return True if samples can have class labels, which a Dirichlet partition needs."""
         return True
 
 
 class Images(Source):
-    """Keys of sources of uint8 images."""
+    """Base configuration of uint8 image datasets: augmentation and normalization."""
 
     augment: Literal["none", "crop-flip"] = "none"
-    """crop-flip: shift each training image by up to 4 pixels and mirror it, afresh each epoch."""
+    """crop-flip: randomly shift each training image by up to 4 pixels and flip it, in each epoch.
+    """
     mean: list[float] = []
     """Mean of each channel on the scale 0 to 1; by default that of the training images."""
     std: list[Annotated[float, Field(gt=0)]] = []
-    """Standard deviation of each channel on the scale 0 to 1; by default as `mean`."""
+    """Standard deviation of each channel on the scale 0 to 1; the default is chosen like `mean`'s.
+    """
 
     @model_validator(mode="after")
     def _both_or_neither(self) -> Images:
@@ -141,240 +145,257 @@ class Images(Source):
 
 
 class OnDisk(Source):
-    """Keys of sources that go on reading their files during training."""
+    """Base configuration of datasets that are read from disk throughout training."""
 
     stage: str = ""
-    """Copy the files to this folder on every node first, such as "$TMPDIR", and read them there.
-    What is there already is not copied again; what the source has no more is deleted from the
-    copy. The copy lies in a folder that only you can open."""
+    """Node-local folder, such as "$TMPDIR", to which the files are copied before training.
+    Up-to-date files are not copied again, and files removed from the source are deleted from the
+    copy. Only you can open the copy's folder.
+    """
 
-    def moved(self, places: Mapping[str, str]) -> Source:
-        """The same data at other places, by key. Local."""
-        return self.model_copy(update=dict(places))
+    def moved(self, paths: Mapping[str, str]) -> Source:
+        """Return a copy of this configuration with new file paths, given by key. Local."""
+        return self.model_copy(update=dict(paths))
 
 
 class ItemSource(Source):
-    """Keys of sources whose items are read one by one, and are of any form."""
+    """Base configuration of map-style datasets, whose items are read singly and collated."""
 
     kind: str
     workers: int = Field(default=0, ge=0, le=256)
-    """Processes on each rank that read items, as many batches at a time; 0: the rank reads. What
-    items draw from the global random generators then follows from seed, epoch and item."""
+    """Number of data-loading processes per rank, each reading one batch at a time; 0: the rank
+    reads. With workers, the global RNGs are seeded for each item from the seed, epoch and item
+    index.
+    """
     prefetch: int = Field(default=0, ge=0, le=64)
-    """Batches that a background thread makes ahead; 0 = none. Keep 0 if items draw from the global
-    random generators: a thread would make such draws unrepeatable. With workers at least two for
-    each."""
+    """Number of batches that a background thread prefetches; 0 = none. Keep 0 if items use the
+    global RNGs: a thread would make them irreproducible. With workers, at least two per worker.
+    """
     collate: Annotated[str, Field(pattern=PATTERN)] | None = None
-    """Function that makes a batch of a list of items, as a DataLoader's `collate_fn`: pads
-    sequences of unequal length, for one. By default items are stacked."""
+    """Function that turns a list of items into a batch, like a DataLoader's `collate_fn`, for
+    example to pad sequences. By default items are stacked.
+    """
     task: Task | None = None
-    """By default regression for float targets, classification for single integers and for maps of
-    them, language for rows of integers; own, where items are no pairs of tensors: then the model
-    has a loss of its own. Classification also takes classes that are written as 1.0, and one-hot
-    rows. The loss is the cross-entropy in nats, for language of a token; of a regression it is half
-    the sum of squares over a sample's values, and evaluations show `rmse` beside it."""
+    """By default: regression for float targets; classification for single integers and for label
+    maps; language for rows of integers; own if items are not pairs of tensors, in which case the
+    model computes its own loss. Classification also accepts float labels such as 1.0, and one-hot
+    rows. The loss is the cross-entropy in nats (per token for language). For regression it is half
+    the sum of squared errors of a sample, and evaluations also report `rmse`.
+    """
     ignore_index: int | None = None
-    """A class or token that does not count, such as -100 for padding. The mean then runs over those
-    that do, on all ranks together."""
+    """A class or token that the loss ignores, such as -100 for padding. The loss is averaged over
+    the remaining targets of all ranks.
+    """
     n_outputs: int | None = Field(default=None, ge=1)
-    """Classes, vocabulary or target length; by default the data set's `classes`, else the largest
-    label in its `targets` plus 1; the length of a regression target."""
+    """Number of classes, vocabulary size or target length. By default from the dataset's `classes`,
+    else the largest label in its `targets` plus 1; for regression, the length of a target.
+    """
     test_fraction: float = Field(default=0.2, gt=0, lt=1)
-    """Share held out where the function returns one data set; the same samples under every seed."""
+    """Fraction held out for validation if the function returns one dataset; the split is the same
+    for every seed.
+    """
 
     @abstractmethod
     def opened(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
-        """A function that a module defines, and its arguments; workers call it too.
+        """Return a picklable function that creates the datasets, and its arguments.
 
-        It makes the data sets for training and for evaluations, or None in place of the second.
+        The function returns (train, validation or None). Data workers call it too.
         """
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """Open the map-style datasets on this rank and start its data workers. Local."""
         from hpctrain.data.sources.custom_dataset import load
 
         return load(self, node, seed)
 
 
 class Digits(Source):
-    """[data] kind = "digits": needs no download. Pixels scaled to 0 to 1."""
+    """[data] kind = "digits": bundled 8x8 handwritten digits, scaled to 0 to 1; no download."""
 
     kind: Literal["digits"] = "digits"
-    """The source."""
+    """The dataset type."""
     test_fraction: float = Field(default=0.2, gt=0, lt=1)
-    """Share of each class that is held out; the same samples under every seed."""
+    """Fraction of each class held out for validation; the split is the same for every seed."""
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """Load the bundled digits dataset into shared memory. Collective over the node."""
         from hpctrain.data.sources.digits import load
 
         return load(self, node, seed)
 
 
 class Idx(Images):
-    """[data] kind = "idx": four files; each may also be there as .gz, .bz2 or .xz."""
+    """[data] kind = "idx": MNIST-style images and labels in four IDX files.
+
+    Each file may also be compressed as .gz, .bz2 or .xz.
+    """
 
     kind: Literal["idx"] = "idx"
-    """The source."""
+    """The dataset type."""
     folder: str = "mnist"
-    """Folder of the files, below the root."""
+    """Folder of the files, relative to `root`."""
     train_images: str = "train-images-idx3-ubyte"
     """File of the training images: (n, height, width) or (n, channels, height, width) uint8."""
     train_labels: str = "train-labels-idx1-ubyte"
     """File of the training labels: (n,) uint8."""
     test_images: str = "t10k-images-idx3-ubyte"
-    """File of the held-out images."""
+    """File of the validation images."""
     test_labels: str = "t10k-labels-idx1-ubyte"
-    """File of the held-out labels."""
+    """File of the validation labels."""
     classes: int = Field(default=10, ge=2, le=256)
     """Number of classes; labels are 0 to classes - 1."""
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """Load the IDX image and label files into shared memory. Collective over the node."""
         from hpctrain.data.sources.idx import load
 
         return load(self, node, seed)
 
 
 class CifarBinary(Images):
-    """[data] kind = "cifar-binary": five files of training records and one of held-out ones."""
+    """[data] kind = "cifar-binary": CIFAR-10 as five training files and one validation file."""
 
     kind: Literal["cifar-binary"] = "cifar-binary"
-    """The source."""
+    """The dataset type."""
     path: str = ""
     """Folder of the .bin files, or the archive (.tar, .tar.gz, .tar.bz2, .tar.xz); by default the
     official names, in the root or in its folder cifar10."""
     train_files: int = Field(default=5, ge=1)
     """Number of training files: data_batch_1.bin and so on."""
     records_per_file: int = Field(default=10_000, ge=1)
-    """Records in each file; another number means that the file was cut."""
+    """Expected number of records per file; a file with another number is rejected as truncated."""
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """Load the CIFAR-10 binary files into shared memory. Collective over the node."""
         from hpctrain.data.sources.cifar import load
 
         return load(self, node, seed)
 
 
 class ImageFolder(OnDisk, Images):
-    """[data] kind = "images": FOLDER/CLASS/anything.jpg; classes are numbered by the alphabet.
+    """[data] kind = "images": image files in one folder per class, FOLDER/CLASS/anything.jpg.
 
-    Folders that are hidden or hold no images are no classes. Files are read when they are needed,
-    by `workers` processes on each rank, and travel as bytes. Photos are read as they lie in the
-    file, not turned by their EXIF mark (as in torchvision). In place of an image that cannot be
-    read the next one of its class is taken, and the run says so.
+    Classes are numbered alphabetically; hidden folders and folders without images are skipped.
+    Files are decoded on demand by `workers` processes per rank and transferred as uint8. EXIF
+    orientation is ignored, as in torchvision. An unreadable image is replaced by the next one of
+    its class, with a warning.
     """
 
     kind: Literal["images"] = "images"
-    """The source."""
+    """The dataset type."""
     train: str
-    """Folder with a folder for each class."""
+    """Training folder, with one subfolder per class."""
     test: str = ""
-    """The same for the held-out set; by default `test_fraction` of each class is held out."""
+    """Validation folder with the same layout; by default `test_fraction` of each class is used."""
     test_fraction: float = Field(default=0.1, gt=0, lt=1)
-    """Share of the training folder that is held out where `test` is not given."""
+    """Fraction of the training folder held out for validation if `test` is not given."""
     side: int = Field(default=224, ge=8)
-    """Height and width that the model gets."""
+    """Height and width in pixels to which images are resized."""
     augment: Literal["none", "crop-flip"] = "none"
-    """crop-flip: of each training image a random part (8 to 100 % of its area, sides 3:4 to 4:3),
-    mirrored at random, afresh each epoch; none: its middle, as in evaluations."""
+    """crop-flip: random resized crop (8 to 100 % of the area, aspect ratio 3:4 to 4:3) and random
+    flip of each training image, in each epoch; none: center crop, as in evaluation.
+    """
     mean: list[float] = []
-    """Mean of each channel on the scale 0 to 1; by default ImageNet's, as of `std`."""
+    """Mean of each channel on the scale 0 to 1; `mean` and `std` default to ImageNet's."""
     workers: int | None = Field(default=None, ge=0, le=256)
-    """Processes on each rank that read images, as many batches at a time; 0: the rank reads.
-    Default: 2; on a GPU as many as the rank has cores beside its own, up to 16."""
+    """Number of image-decoding processes per rank, each reading one batch at a time; 0: the rank
+    reads. Default: 2; on a GPU, one per spare core of the rank, up to 16.
+    """
     every_folder: bool = False
-    """Take every folder for a class, and hidden files for images, as hpctrain 0.1.0 did; a run that
-    it began keeps to that by itself."""
+    """Treat every folder as a class and include hidden image files, as hpctrain 0.1.0 did. Runs
+    started with 0.1.0 keep this behaviour automatically.
+    """
 
     def read_by(self, processes: int) -> Source:
         return self if self.workers is not None else self.model_copy(update={"workers": processes})
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """List the image files by class and start the data workers. Collective over the node."""
         from hpctrain.data.sources.image_folder import load
 
         return load(self, node, seed)
 
 
 class ArrayFiles(OnDisk, ItemSource):
-    """[data] kind = "arrays": one array of inputs, one of targets; a sample is a row of each.
+    """[data] kind = "arrays": an input array and a target array, with one row per sample.
 
-    FILE.npy, FILE.npz:NAME or FILE.h5:PATH/IN/FILE. Rows are read when they are needed, except of
-    .npz, of which each rank holds a copy.
+    Give FILE.npy, FILE.npz:NAME or FILE.h5:PATH/IN/FILE. Rows are read on demand, except from .npz,
+    which each rank loads into memory.
     """
 
     kind: Literal["arrays"] = "arrays"
-    """The source."""
+    """The dataset type."""
     inputs: str
     """Array (N, ...) of the inputs."""
     targets: str
     """Array (N, ...) of the targets."""
     test_inputs: str = ""
-    """The same for the held-out set; by default `test_fraction` of the rows is held out."""
+    """Array of the validation inputs; by default `test_fraction` of the rows is held out."""
     test_targets: str = ""
-    """Beside `test_inputs`."""
+    """Array of the validation targets; required with `test_inputs`."""
     prefetch: int = Field(default=1, ge=0, le=64)
-    """Batches that a background thread makes ahead; 0 = none."""
+    """Number of batches that a background thread prefetches; 0 = none."""
 
     def opened(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
-        """As `ItemSource.opened`."""
+        """Return the function that opens the array files as datasets, and its arguments."""
         from hpctrain.data.sources.array_files import open_arrays
 
         names = (self.inputs, self.targets, self.test_inputs, self.test_targets)
         return open_arrays, (self.root, *names)
 
-    def moved(self, places: Mapping[str, str]) -> Source:
-        inside = {key: "".join(getattr(self, key).partition(":")[1:]) for key in places}
-        return super().moved({key: path + inside[key] for key, path in places.items()})
+    def moved(self, paths: Mapping[str, str]) -> Source:
+        suffixes = {key: "".join(getattr(self, key).partition(":")[1:]) for key in paths}
+        return super().moved({key: path + suffixes[key] for key, path in paths.items()})
 
 
 class NamedColumns(Source):
-    """[data] kind = "table": CSV and Parquet, whose columns have names; read by pandas.
+    """[data] kind = "table": a CSV or Parquet table with named columns, read by pandas.
 
-    Words become a 0 or 1 for each different one. Columns are scaled to mean 0 and deviation 1 over
-    the training rows. The start says what was understood; what could be read in two ways is refused
-    with the key that decides.
+    Text columns are one-hot encoded. Columns are standardized to mean 0 and standard deviation 1
+    over the training rows. The run prints how it interpreted the table; an ambiguous table is
+    rejected with the key that resolves it.
     """
 
     kind: Literal["table"] = "table"
-    """The source."""
+    """The dataset type."""
     train: str
-    """The file; text also as .gz, .bz2, .xz."""
+    """Training file; a CSV file may be compressed as .gz, .bz2 or .xz."""
     test: str = ""
-    """Held-out file; by default a part of the training file."""
+    """Validation file; by default a part of the training file is held out."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)
-    """Share of the rows that is held out (the same under every seed); by default 0.2 without
-    `test`."""
+    """Fraction of the rows held out for validation (the same for every seed); by default 0.2
+    without `test`.
+    """
     targets: str | list[str]
     """Column to be predicted, or several columns of numbers."""
     inputs: list[str] = []
-    """Columns to predict it from; by default all others that have a name."""
+    """Feature columns; by default all other named columns."""
     leave_out: list[str] = []
-    """Columns that are no inputs."""
+    """Columns to exclude from the features."""
     drop_empty: bool = False
-    """Leave out rows with empty cells; false: refuse them."""
+    """Drop rows with empty cells; false: such rows are an error."""
     task: Literal["classification", "regression"] | None = None
-    """By default classification for words and for up to 20 different whole numbers."""
+    """By default classification if the target holds text or up to 20 distinct integers."""
     options: dict[str, Any] = {}
     """Arguments of pandas.read_csv or pandas.read_parquet, such as { decimal = "," }."""
     standardise: bool = True
-    """Scale columns by their mean and deviation; false: the model gets them as they are."""
+    """Standardize columns by their mean and standard deviation; false: use the raw values."""
     mean: list[float] = []
     """Mean of each input; by default that of the training rows."""
     std: list[Annotated[float, Field(gt=0)]] = []
-    """Standard deviation of each input, as `mean`."""
+    """Standard deviation of each input; by default that of the training rows."""
     target_mean: list[float] = []
-    """Mean of each target of a regression, as `mean`. A prediction is target_mean + target_std *
-    output."""
+    """Mean of each regression target; by default that of the training rows. A prediction is
+    target_mean + target_std * output.
+    """
     target_std: list[Annotated[float, Field(gt=0)]] = []
-    """Standard deviation of each target of a regression, as `mean`."""
+    """Standard deviation of each regression target; by default that of the training rows."""
     words: dict[str, list[str]] = {}
-    """The words of each column of text, which has a 0 or 1 for each; by default those of the
-    training rows. Other words are 0 everywhere."""
+    """Categories of each text column, for one-hot encoding; by default those in the training rows.
+    Other values are encoded as all zeros.
+    """
     classes: list[str] = []
-    """What the outputs of a classification stand for, in their order; by default what the column
-    holds."""
+    """Class names in the order of the model's outputs; by default the target column's values."""
 
     @model_validator(mode="after")
     def _fits(self) -> NamedColumns:
@@ -388,36 +409,38 @@ class NamedColumns(Source):
         return self.task != "regression"
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """Load the CSV or Parquet table into shared memory. Collective over the node."""
         from hpctrain.data.sources.tabular import load
 
         return load(self, node, seed)
 
 
 class Text(OnDisk):
-    """[data] kind = "text": windows of `context` tokens, each predicting the next token."""
+    """[data] kind = "text": next-token prediction on windows of `context` tokens of a text."""
 
     kind: Literal["text"] = "text"
-    """The source."""
+    """The dataset type."""
     train: str
     """Text file, plain or .gz, .bz2, .xz."""
     test: str = ""
-    """Held-out text file; by default the last part of the training file."""
+    """Validation text file; by default the last part of the training file."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)
-    """Share of the training file, at its end, that is held out; by default 0.1 without `test`."""
+    """Fraction at the end of the training file held out for validation; by default 0.1 without
+    `test`.
+    """
     tokens: Literal["byte", "char", "tokenizer"] = "byte"
     """byte: 256 tokens; char: the distinct characters of the training file (UTF-8), sorted;
-    tokenizer: those of `tokenizer`, and the default beside that key."""
+    tokenizer: the vocabulary of `tokenizer` (the default if that key is set)."""
     tokenizer: Annotated[str, Field(min_length=1)] | None = None
     """A Hugging Face tokenizer, as the name or folder that AutoTokenizer.from_pretrained takes."""
     context: int = Field(default=64, ge=1)
-    """Tokens in a window."""
+    """Sequence length, in tokens."""
 
     @model_validator(mode="before")
     @classmethod
     def _tokens_follow_tokenizer(cls, keys: Any) -> Any:
-        named = isinstance(keys, dict) and keys.get("tokenizer") is not None
-        return {"tokens": "tokenizer"} | keys if named else keys
+        has_tokenizer = isinstance(keys, dict) and keys.get("tokenizer") is not None
+        return {"tokens": "tokenizer"} | keys if has_tokenizer else keys
 
     @model_validator(mode="after")
     def _tokenizer_fits(self) -> Text:
@@ -443,28 +466,29 @@ class Text(OnDisk):
         return False
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """Load the text as token sequences for language modelling. Collective over the node."""
         from hpctrain.data.sources.text import load
 
         return load(self, node, seed)
 
 
 class Libsvm(Source):
-    """[data] kind = "libsvm": classes or values of feature vectors; any set of labels."""
+    """[data] kind = "libsvm": sparse feature vectors with class labels or regression targets."""
 
     kind: Literal["libsvm"] = "libsvm"
-    """The source."""
+    """The dataset type."""
     train: str
     """LIBSVM file, plain or .gz, .bz2, .xz."""
     test: str = ""
-    """Held-out file; by default a part of the training file."""
+    """Validation file; by default a part of the training file is held out."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)
-    """Share of each class that is held out (the same under every seed); by default 0.2 without
-    `test`."""
+    """Fraction of each class held out for validation (the same for every seed); by default 0.2
+    without `test`.
+    """
     task: Literal["classification", "regression"] | None = None
-    """What labels are; by default classes, where they are whole numbers or repeat."""
+    """By default classification, if the labels are integers or repeat."""
     n_features: int | None = Field(default=None, ge=1)
-    """Features of an example; by default the highest index in the files."""
+    """Number of features; by default the highest index in the files."""
     first_index: Literal[0, 1] = 1
     """Index of the first feature."""
 
@@ -478,27 +502,30 @@ class Libsvm(Source):
         return self.task != "regression"
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """Load the LIBSVM files into shared memory. Collective over the node."""
         from hpctrain.data.sources.libsvm import load
 
         return load(self, node, seed)
 
 
 class Synthetic(Source):
-    """[data] kind = "synthetic": nothing is read; `DataSets.truth` holds the teacher."""
+    """[data] kind = "synthetic": random inputs labelled by a random teacher model.
+
+    No file is read. `DataSets.truth` holds the teacher's parameters.
+    """
 
     kind: Literal["synthetic"] = "synthetic"
-    """The source."""
+    """The dataset type."""
     task: Literal["linear", "logistic", "mlp"] = "logistic"
-    """The teacher."""
+    """Type of the teacher model that generates the targets."""
     n_train: int = Field(default=8192, ge=1)
-    """Training samples."""
+    """Number of training samples."""
     n_test: int = Field(default=2048, ge=1)
-    """Held-out samples."""
+    """Number of validation samples."""
     features: int = Field(default=32, ge=1)
-    """Length of an input."""
+    """Number of input features."""
     outputs: int = Field(default=2, ge=1)
-    """Classes, or for linear the length of a target."""
+    """Number of classes, or the target length for the linear task."""
     noise: float = Field(default=0.1, ge=0)
     """Strength of the noise in the targets."""
     scale: float = Field(default=1.0, gt=0)
@@ -506,7 +533,9 @@ class Synthetic(Source):
     hidden: int | None = Field(default=None, ge=1)
     """Width of the mlp teacher's hidden layer, by default 64; the other teachers have none."""
     teacher_seed: int = Field(default=0, ge=0, lt=2**32)
-    """Of teacher and samples; the run's seed leaves them alone, so that runs can be compared."""
+    """Seed of the teacher and the samples. The run's seed does not affect them, so runs are
+    comparable.
+    """
 
     @model_validator(mode="after")
     def _fits(self) -> Synthetic:
@@ -520,33 +549,34 @@ class Synthetic(Source):
         return self.task != "linear"
 
     def load(self, node: Communicator, seed: int) -> DataSets:
-        """As `Source.load`."""
+        """Generate the synthetic dataset in shared memory. Collective over the node."""
         from hpctrain.data.sources.synthetic import load
 
         return load(self, node, seed)
 
 
 class CustomData(ItemSource):
-    """[data] kind = "package.module:function": the function makes the data set.
+    """[data] kind = "package.module:function": a dataset created by a user-defined function.
 
     It is called as `function(**args)` on every rank and returns a map-style
     `torch.utils.data.Dataset`, or a pair (train, test) of them. Items are (input, target) pairs, or
-    anything else that a model with a loss of its own takes: dictionaries, lists, more than two
-    tensors. Of dictionaries, as Hugging Face's data sets have them, `inputs` and `targets` make
-    pairs. What the function draws at random is the same on all ranks and at every start. Large
-    data should be memory-mapped by the function: what it holds privately exists once per rank.
+    anything else that a model with its own loss accepts: dictionaries, lists, more than two
+    tensors. For dictionary items, as in Hugging Face datasets, `inputs` and `targets` select the
+    pair. The function sees the same RNG state on all ranks and at every launch. It should
+    memory-map large data: anything it loads into memory exists once per rank.
     """
 
     kind: Annotated[str, Field(pattern=PATTERN)]
-    """Where the function is: a module that Python can import, a colon, the function's name."""
+    """The function, as an importable module, a colon and the function's name."""
     args: dict[str, Any] = {}
     """Keyword arguments for the function."""
     inputs: str | list[str] = ""
-    """Items that are dictionaries: the field that the model gets. Of several fields with a number
-    each it gets a vector; of others a dictionary, for a loss of its own. By default a built-in
-    model gets the one field beside a `label`, `labels`, `target` or `targets`."""
+    """The field of dictionary items that the model receives. Several scalar fields become a vector;
+    several other fields become a dictionary, for a model with its own loss. By default a built-in
+    model receives the only field other than `label`, `labels`, `target` or `targets`.
+    """
     targets: str | list[str] = ""
-    """Beside `inputs`: the field to be predicted, or several with a number each."""
+    """Required with `inputs`: the field to predict, or several scalar fields."""
     _in_pairs: bool = PrivateAttr(default=False)
 
     @model_validator(mode="after")
@@ -560,13 +590,13 @@ class CustomData(ItemSource):
         return self
 
     def in_pairs(self) -> Source:
-        """As `Source.in_pairs`."""
+        """Return a copy that turns dictionary items into (input, target) pairs. Local."""
         source = self.model_copy()
         source._in_pairs = self.collate is None and self.task != "own"
         return source
 
     def opened(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
-        """As `ItemSource.opened`."""
+        """Return the function that calls the user's dataset function, and its arguments."""
         from hpctrain.data.sources.custom_dataset import call
 
         return call, (self.kind, self.args, self.inputs, self.targets, self._in_pairs)
@@ -585,4 +615,4 @@ DataConfig = Annotated[
     | CustomData,
     Kinds("data"),
 ]
-"""The table [data]."""
+"""The [data] section: the union of all dataset configurations, selected by `kind`."""

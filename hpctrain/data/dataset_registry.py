@@ -1,4 +1,4 @@
-"""The data sets of the examples: where their publishers serve them, and their checksums."""
+"""Registry of the downloadable example datasets, with their URLs, sizes and checksums."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class PublishedFile:
-    """One file, exactly as its publisher serves it."""
+    """URL, size and checksum of one downloadable dataset file."""
 
     path: str
-    """Where it belongs below the data folder, and where a mirror serves it below its base URL."""
+    """Path relative to the data folder, and to a mirror's base URL."""
     url: str
     size_bytes: int
     algorithm: Literal["md5", "sha256"]
@@ -29,7 +29,7 @@ class PublishedSet:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all its files."""
+        """Total download size of the dataset's files, in bytes."""
         return sum(file.size_bytes for file in self.files)
 
 
@@ -91,7 +91,7 @@ PUBLISHED = {
 }
 
 NOVELS = "novels"
-"""The one data set of the examples that has no publisher."""
+"""Name of the only example dataset that cannot be downloaded; users build it themselves."""
 NOVELS_FILES = ("text/novels-train.txt", "text/novels-valid.txt")
 NOVELS_RECIPE = f"""\
 The novels have no publisher, so there is nothing to download. To make such a corpus, save about

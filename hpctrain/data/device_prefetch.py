@@ -1,4 +1,4 @@
-"""The way of samples to a GPU: as they are stored, beside what it computes."""
+"""Asynchronous host-to-GPU copies of batches on a side stream, overlapped with compute."""
 
 from __future__ import annotations
 
@@ -13,27 +13,30 @@ from hpctrain.data.nested_batch import Part
 
 @dataclass(frozen=True)
 class Sent:
-    """A part of a batch that is on its way."""
+    """A micro-batch whose asynchronous host-to-GPU copy has been enqueued."""
 
     inputs: Part
     targets: Part
     copied: torch.cuda.Event
 
     def arrive(self) -> tuple[Part, Part]:
-        """The tensors; what is queued from now on waits for them, and the host does not."""
+        """Make the current CUDA stream wait for the copy, and return (inputs, targets).
+
+        The host does not block.
+        """
         stream = torch.cuda.current_stream(self.inputs.device)
         stream.wait_event(self.copied)
         for tensor in (self.inputs, self.targets):
-            tensor.record_stream(stream)  # their memory is the copying stream's
+            tensor.record_stream(stream)  # it was allocated on the copy stream
         return self.inputs, self.targets
 
 
 class ToDevice:
-    """Sends parts of batches on a stream of its own. Local; for any thread.
+    """Copies micro-batches to a GPU on a dedicated CUDA stream. Usable from any thread. Local.
 
     Args:
-        device: A GPU.
-        expand: Makes inputs of what is stored, on the GPU.
+        device: The target GPU.
+        expand: Converts compact stored inputs, such as uint8 images, to model inputs on the GPU.
     """
 
     def __init__(self, device: torch.device, expand: Callable[[Any], Part] | None) -> None:
@@ -41,14 +44,15 @@ class ToDevice:
         self._stream = torch.cuda.Stream(device)
 
     def enter(self) -> None:
-        """Make this thread one of the GPU's: it begins with GPU 0, and would open a context there.
+        """Make the target GPU the calling thread's current CUDA device.
 
-        To pin memory is enough for that, and to leave a stream's block.
+        A new thread defaults to GPU 0. Pinning memory or leaving a stream context would create a
+        CUDA context there.
         """
         torch.cuda.set_device(self._device)
 
     def send(self, inputs: Part, targets: Part) -> Sent:
-        """Begin to copy from pinned memory."""
+        """Enqueue a non-blocking copy of a micro-batch from pinned memory to the GPU."""
         self.enter()
         with torch.cuda.stream(self._stream):
             inputs = inputs.to(self._device, non_blocking=True)

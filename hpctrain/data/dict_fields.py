@@ -1,4 +1,4 @@
-"""Data sets whose items are dictionaries, as Hugging Face's are, as pairs of inputs and targets."""
+"""Adapts datasets with dictionary items, such as Hugging Face's, to (input, target) pairs."""
 
 from __future__ import annotations
 
@@ -19,19 +19,22 @@ _LABELS = ("label", "labels", "target", "targets")
 
 
 class Fields(Dataset[tuple[Any, Any]]):
-    """Pairs of named fields. Images that are held as bytes come on the scale 0 to 1.
+    """A dataset wrapper that turns dictionary items into (input, target) pairs.
+
+    uint8 images are scaled to the range 0 to 1.
 
     Args:
-        dataset: Its items are dictionaries.
-        inputs: A field as it is, or several: of single numbers a vector, else a dictionary.
-        targets: As `inputs`.
+        dataset: A dataset whose items are dictionaries.
+        inputs: One field, passed unchanged, or several: scalars become a vector, others a
+            dictionary.
+        targets: The target field or fields, treated like `inputs`.
 
     Raises:
-        ConfigError: items are no dictionaries, lack a field, or hold text there.
+        ConfigError: Items are not dictionaries, lack a field, or hold text in it.
     """
 
     def __init__(self, dataset: Any, inputs: str | list[str], targets: str | list[str]) -> None:
-        names = [name for given in (inputs, targets) for name in _listed(given)]
+        names = [name for fields in (inputs, targets) for name in _listed(fields)]
         first: Any = dataset[0] if len(dataset) else dict.fromkeys(names)
         if not isinstance(first, Mapping):
             raise ConfigError(
@@ -50,10 +53,10 @@ class Fields(Dataset[tuple[Any, Any]]):
             )
         self._inputs, self._targets = inputs, targets
         self.names = {"inputs": inputs, "targets": targets}
-        """The keys of [data] as they were given or found."""
-        given = getattr(dataset, "format", None)
-        self._form = given.get("type") if isinstance(given, dict) else ""
-        if self._form is None:  # Hugging Face's lists and pictures
+        """The values of `data.inputs` and `data.targets`, as configured or inferred."""
+        hf_format = getattr(dataset, "format", None)
+        self._form = hf_format.get("type") if isinstance(hf_format, dict) else ""
+        if self._form is None:  # unformatted Hugging Face data yields lists and PIL images
             dataset = dataset.with_format("torch", columns=names)
         self.dataset = dataset
         features = getattr(whole_set(dataset), "features", None)
@@ -69,7 +72,7 @@ class Fields(Dataset[tuple[Any, Any]]):
         return self._pair(self.dataset[row])
 
     def __getitems__(self, rows: Sequence[int]) -> list[tuple[Any, Any]]:
-        """Read at once, where the data set can: that takes a tenth of the time."""
+        """Read several items in one call if the dataset supports it, about 10 times faster."""
         fetch = getattr(self.dataset, "__getitems__", None)
         return [
             self._pair(i) for i in (fetch(rows) if fetch else map(self.dataset.__getitem__, rows))
@@ -77,7 +80,7 @@ class Fields(Dataset[tuple[Any, Any]]):
 
     @cached_property
     def targets(self) -> Any:
-        """All of them, where the data set keeps them in a column; else None."""
+        """The targets of all items if the dataset stores them in one column, else None."""
         name = self._targets
         if name not in getattr(self.dataset, "column_names", ()) or self._form == "custom":
             return None
@@ -92,7 +95,10 @@ class Fields(Dataset[tuple[Any, Any]]):
 
 
 def input_and_label(dataset: Any) -> tuple[str, str]:
-    """The two fields of items that have no others, one of them a label by name; else two ""."""
+    """Return the (input, label) field names of two-field dictionary items, else ("", "").
+
+    The label is recognized by its name, such as "label" or "target".
+    """
     first = dataset[0] if len(dataset) else None
     fields = list(first) if isinstance(first, Mapping) else []
     labels = [name for name in fields if name in _LABELS]
@@ -103,7 +109,7 @@ def input_and_label(dataset: Any) -> tuple[str, str]:
 
 
 def _on_scale(value: Any) -> Any:
-    """An image that is held as bytes on the scale 0 to 1; anything else as it is."""
+    """Scale a uint8 image tensor to the range 0 to 1; return any other value unchanged."""
     image = isinstance(value, Tensor) and value.dtype == torch.uint8 and value.ndim == 3
     return value / 255 if image else value
 
@@ -113,12 +119,13 @@ def _listed(names: str | list[str]) -> list[str]:
 
 
 def _chosen(item: Mapping[str, Any], names: str | list[str]) -> Any:
+    """Return one field of an item, or several: as a vector if all are scalars, else a dict."""
     if isinstance(names, str):
         return torch.tensor(item[names]) if isinstance(item[names], list) else item[names]
-    found = {name: _chosen(item, name) for name in names}
-    if any(getattr(value, "shape", ()) for value in found.values()):
-        return found
-    numbers = {name: math.nan if value is None else float(value) for name, value in found.items()}
+    values = {name: _chosen(item, name) for name in names}
+    if any(getattr(value, "shape", ()) for value in values.values()):
+        return values
+    numbers = {name: math.nan if value is None else float(value) for name, value in values.items()}
     if empty := [name for name, number in numbers.items() if math.isnan(number)]:
         raise DataError(
             f"the field {empty[0]} is empty in some items: fill them, or filter them out"

@@ -1,7 +1,7 @@
-"""Downloading a published file, so that it is either complete and verified, or absent.
+"""Atomic, checksum-verified downloads of the example datasets.
 
-The bytes go into a hidden file of this process beside the target, which is renamed once its
-checksum is right. Two downloads of the same file therefore need no lock.
+Each process writes to its own hidden file next to the target and renames it once the checksum
+matches. Concurrent downloads of the same file therefore need no lock.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from hpctrain.data.file_io import COMPRESSED, Stream, with_endings
 from hpctrain.errors import DataError, UsageError, WriteError
 
 TIMEOUT_S = 30.0
-"""The longest wait for a connection, and for the next bytes on it."""
+"""Timeout for connecting, and for each read on the connection."""
 _ABANDONED_AFTER_S = 3600.0
-"""A partial file that has not grown for so long was left by a process that was killed."""
+"""Age after which an unchanged partial download is assumed to be left by a killed process."""
 _BLOCK_BYTES = 1 << 18
 
 
 def url_of(file: PublishedFile, mirror: str | None) -> str:
-    """Return the address of a file at its publisher, or below a mirror's base URL. Local.
+    """Return a dataset file's download URL, at its publisher or on a mirror. Local.
 
     Raises:
         UsageError: the mirror is no usable URL.
@@ -60,9 +60,10 @@ def _is_base_url(text: str) -> bool:
 
 
 def verified_copy(file: PublishedFile, folders: Iterable[Path]) -> Path | None:
-    """Return a copy with the right checksum, if the first data folder with a copy has one. Local.
+    """Return the path of an already downloaded file with the right checksum, or None. Local.
 
-    A file that is published uncompressed also counts if it has been compressed since.
+    Only the first folder that holds a copy is checked. A file that is published uncompressed also
+    counts if it has been compressed since.
     """
     published_compressed = Path(file.path).suffix in COMPRESSED
     names = [file.path] if published_compressed else with_endings(file.path)
@@ -79,11 +80,11 @@ def verified_copy(file: PublishedFile, folders: Iterable[Path]) -> Path | None:
 
 
 def download(file: PublishedFile, url: str, folder: Path, advance: Callable[[int], None]) -> Path:
-    """Download a file to its place in a data folder. Local.
+    """Download a dataset file into the data folder and verify its checksum. Local.
 
     Args:
-        file: What is expected.
-        url: Where it is served. The proxy variables of the environment apply.
+        file: The expected path, size and checksum.
+        url: The download URL. The proxy variables of the environment apply.
         folder: The data folder. A file at the target is replaced only by a verified one.
         advance: Called with the size of each block that has arrived.
 
@@ -125,7 +126,7 @@ def _remove_abandoned(target: Path) -> None:
 
 
 def _verified_blocks(file: PublishedFile, url: str) -> Generator[bytes, None, None]:
-    """Yield what the server sends, and raise DataError unless that is the published file."""
+    """Yield the downloaded blocks, then raise DataError if size or checksum are wrong."""
     digest, received = hashlib.new(file.algorithm, usedforsecurity=False), 0
     request = urllib.request.Request(url, headers={"User-Agent": f"hpctrain/{__version__}"})
     try:

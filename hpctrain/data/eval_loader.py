@@ -1,4 +1,4 @@
-"""Held-out batches on their way to the device that evaluates them."""
+"""Loads validation batches and prefetches them to the evaluating device."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ from hpctrain.data.spec import Samples, StoredSamples
 def held_out(
     samples: Samples, parts: Sequence[np.ndarray], device: torch.device, processes: int
 ) -> Iterator[tuple[Part, Part]]:
-    """Local. A batch for each part, in their order.
+    """Yield one validation batch (inputs, targets) for each index array, in order. Local.
 
-    To a GPU they travel as those of the training do: as they are stored, from pinned memory, each
-    while the one before is computed.
+    As in training, batches are copied to a GPU in their compact stored form, from pinned memory,
+    each while the previous one is being evaluated.
 
     Args:
-        samples: The held-out ones.
-        parts: Their numbers.
-        device: Where the batches are wanted.
-        processes: That read them, as of `Loader`.
+        samples: The validation set.
+        parts: The sample indices of each batch.
+        device: The device on which the batches are needed.
+        processes: Number of data workers, as for `Loader`.
     """
     if device.type != "cuda":
         yield from ahead(partial(samples.batch, epoch=0), parts, processes)
         return
-    take, expand = samples.batch, None
+    read, expand = samples.batch, None
     if isinstance(samples, StoredSamples):
-        take, expand = samples.stored, samples.expand
+        read, expand = samples.stored, samples.expand
 
-    def make(rows: np.ndarray) -> tuple[Part, Part]:
-        torch.cuda.set_device(device)  # a thread begins with GPU 0, and pinning looks there
-        inputs, targets = take(rows, epoch=0)
+    def read_pinned(rows: np.ndarray) -> tuple[Part, Part]:
+        torch.cuda.set_device(device)  # a new thread would pin memory through GPU 0
+        inputs, targets = read(rows, epoch=0)
         return inputs.pin_memory(), targets.pin_memory()
 
-    way, before = ToDevice(device, expand), None
-    for inputs, targets in ahead(make, parts, processes):
-        following: Sent = way.send(inputs, targets)
-        if before is not None:
-            yield before.arrive()
-        before = following
-    if before is not None:
-        yield before.arrive()
+    copier, pending = ToDevice(device, expand), None
+    for inputs, targets in ahead(read_pinned, parts, processes):
+        following: Sent = copier.send(inputs, targets)
+        if pending is not None:
+            yield pending.arrive()
+        pending = following
+    if pending is not None:
+        yield pending.arrive()

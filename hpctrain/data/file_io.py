@@ -1,4 +1,4 @@
-"""Finding and reading input files: where was looked, how far a file could be read."""
+"""Locates and reads data files, with errors that name the searched paths or the byte offset."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from hpctrain.data.dataset_registry import NOVELS, data_set_with
 from hpctrain.errors import DataError
 
 COMPRESSED: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
-"""File name ending -> how to open such a file."""
+"""The function that opens a compressed file, by file extension."""
 
 _STARTS = {b"\x1f\x8b": ".gz", b"BZh": ".bz2", b"\xfd7zXZ\x00": ".xz"}
-"""First bytes of such files."""
+"""The extension of each compression format, by its magic bytes."""
 
 CHUNK_BYTES = 4 << 20
 
@@ -34,15 +34,18 @@ _WORKING_DIRECTORY = "the working directory"
 
 @dataclass(frozen=True)
 class Root:
-    """The folders in which relative paths of a data table are looked for."""
+    """The folders that are searched for the relative paths of the [data] section."""
 
     folders: Sequence[Path]
     chosen_by: str
-    """Who chose the first of them."""
+    """The setting that selected the first folder, for error messages."""
 
     @classmethod
     def of(cls, configured: str, environment: Mapping[str, str] = os.environ) -> Root:
-        """`configured` (data.root), else $HPCTRAIN_DATA, then the working directory. Local."""
+        """Build the search path: data.root, else $HPCTRAIN_DATA and the working directory.
+
+        Local.
+        """
         if configured:
             return cls([Path(os.path.expanduser(configured)).absolute()], "data.root")
         if from_environment := environment.get("HPCTRAIN_DATA"):
@@ -50,11 +53,11 @@ class Root:
             return cls(list(dict.fromkeys([site, Path.cwd()])), "$HPCTRAIN_DATA")
         return cls([Path.cwd()], _WORKING_DIRECTORY)
 
-    def find(self, what: str, names: Sequence[str], *, key: str) -> Path:
-        """The first of `names` that exists. Local.
+    def find(self, description: str, names: Sequence[str], *, key: str) -> Path:
+        """Return the first of the candidate paths `names` that exists, or raise. Local.
 
         Args:
-            what: For the message: "the training images".
+            description: The file's name in the error message, such as "the training images".
             names: Paths relative to the root; absolute ones stay, and ~ is home.
             key: The configuration key that names the file.
 
@@ -65,8 +68,8 @@ class Root:
             return path
         places = "\n".join(f"  {path}" for path in self._paths(names))
         raise DataError(
-            f"{what} not found. Looked for:\n{places}\nThe folder {self.folders[0]} comes from "
-            f"{self.chosen_by}. {self.remedy(names, key)}"
+            f"{description} not found. Looked for:\n{places}\nThe folder {self.folders[0]} "
+            f"comes from {self.chosen_by}. {self.remedy(names, key)}"
         )
 
     def first(self, names: Sequence[str]) -> Path | None:
@@ -74,7 +77,7 @@ class Root:
         return next(filter(os.path.exists, self._paths(names)), None)
 
     def remedy(self, names: Sequence[str], key: str) -> str:
-        """Say how to get a missing file, with the command if it belongs to an example. Local."""
+        """Return advice on how to get a missing file, with a download command if known. Local."""
         elsewhere = (
             "Set data.root or $HPCTRAIN_DATA to the folder that holds the data set, or name the "
             f"file with data.{key}."
@@ -86,7 +89,7 @@ class Root:
         return f"{elsewhere} {action}:\n  {self.download_command(data_set)}"
 
     def download_command(self, data_set: str) -> str:
-        """Return the command that puts a data set where this root finds it. Local."""
+        """Return the `hpctrain data` command that downloads a dataset to this root. Local."""
         # A job's $HPCTRAIN_DATA need not be set in the shell where the command is typed.
         root = [] if self.chosen_by == _WORKING_DIRECTORY else ["--root", str(self.folders[0])]
         return shlex.join(["hpctrain", "data", data_set, *root])
@@ -97,17 +100,19 @@ class Root:
 
 
 def with_endings(name: str) -> list[str]:
-    """`name` as given, then with and without the endings of compressed files. Local."""
+    """Return a file name followed by its uncompressed, .gz, .bz2 and .xz variants. Local."""
     stem, ending = os.path.splitext(name)
     plain = stem if ending in COMPRESSED else name
     return list(dict.fromkeys([name, plain, *(plain + other for other in COMPRESSED)]))
 
 
 def is_packed(path: Path) -> bool:
-    """Whether a file is compressed, by its content: browsers unpack, and keep the name. Local.
+    """Return True if a file is compressed, judging by its magic bytes. Local.
+
+    The extension is unreliable: browsers decompress downloads and keep the name.
 
     Raises:
-        DataError: it cannot be read.
+        DataError: The file cannot be read.
     """
     with Stream(path).reporting():
         return _opener(path) is not open
@@ -120,6 +125,7 @@ def require_regular(path: Path) -> None:
 
 
 def _opener(path: Path) -> Callable[[Path, str], Any]:
+    """Return the `open` function for a file's compression format, from its magic bytes."""
     require_regular(path)
     with open(path, "rb") as file:
         start = file.read(6)
@@ -128,7 +134,7 @@ def _opener(path: Path) -> Callable[[Path, str], Any]:
 
 
 def without_mark(path: Path, start: bytes) -> bytes:
-    """The first bytes of a text, without the mark that Windows programs put before UTF-8. Local.
+    """Remove the UTF-8 byte-order mark, if any, from the first bytes of a text file. Local.
 
     Raises:
         DataError: the mark is that of UTF-16 or UTF-32.
@@ -142,84 +148,90 @@ def without_mark(path: Path, start: bytes) -> bytes:
 
 
 def require_whole(array: Any) -> None:
-    """See that the file of a mapped array still has all of it. Local.
+    """Check that the file behind a memory-mapped array has not been truncated. Local.
 
-    Memory whose file is gone ends the process without a word (SIGBUS), so this comes before each
-    batch; it takes a microsecond. Other arrays pass.
+    Reading a truncated mapping kills the process with SIGBUS, so this runs before each batch; it
+    takes a microsecond. Arrays that are not memory-mapped always pass.
 
     Raises:
-        DataError: the file became shorter.
+        DataError: The file became shorter.
     """
     if not isinstance(array, np.memmap):
         return
-    needed, there = array.offset + array.nbytes, array._mmap.size()  # type: ignore[attr-defined]
-    if there < needed:
+    needed, size = array.offset + array.nbytes, array._mmap.size()  # type: ignore[attr-defined]
+    if size < needed:
         raise DataError(
-            f"{array.filename}: became shorter while the run read it: {there:,} bytes of "
+            f"{array.filename}: became shorter while the run read it: {size:,} bytes of "
             f"{needed:,}. Write new data beside the old, or wait until the run has ended"
         )
 
 
 def dates(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]]:
-    """Size and last change of the files or folders that are there, as env.json has them. Local."""
-    found: dict[str, dict[str, str | int]] = {}
+    """Return the size and modification time of each existing data path, for env.json. Local."""
+    stats: dict[str, dict[str, str | int]] = {}
     for key, path in files.items():
         with suppress(OSError):
-            state = path.stat()
-            written = datetime.fromtimestamp(state.st_mtime, timezone.utc).isoformat()
-            found[key] = {"file": str(path), "bytes": state.st_size, "written": written}
-    return found
+            stat = path.stat()
+            written = datetime.fromtimestamp(stat.st_mtime, timezone.utc).isoformat()
+            stats[key] = {"file": str(path), "bytes": stat.st_size, "written": written}
+    return stats
 
 
 def written_anew(before: Any, now: Mapping[str, dict[str, str | int]]) -> list[str]:
-    """A sentence for each file whose `dates` are not those of an earlier start. Local, pure."""
-    found = []
-    for key, state in now.items():
-        was = before.get(key) if isinstance(before, dict) else None
-        if isinstance(was, dict) and any(was.get(n) != state[n] for n in ("bytes", "written")):
-            found.append(
-                f"data.{key}: {state['file']} was written anew since this run last started: "
-                f"{was.get('bytes')} bytes of {was.get('written')}, now {state['bytes']} of "
-                f"{state['written']}"
+    """Return a warning for each data file whose size or mtime changed since the last launch.
+
+    Both arguments are results of `stat_data_files`. Local.
+    """
+    warnings = []
+    for key, new in now.items():
+        old = before.get(key) if isinstance(before, dict) else None
+        if isinstance(old, dict) and any(old.get(n) != new[n] for n in ("bytes", "written")):
+            warnings.append(
+                f"data.{key}: {new['file']} was written anew since this run last started: "
+                f"{old.get('bytes')} bytes of {old.get('written')}, now {new['bytes']} of "
+                f"{new['written']}"
             )
-    return found
+    return warnings
 
 
 def walk(folder: Path) -> Iterator[tuple[str, list[str], list[str]]]:
-    """As `os.walk`, also through links, but for those back to a folder that holds them. Local.
+    """Walk a tree like `os.walk`, following symbolic links except those that form a cycle. Local.
 
     Raises:
         DataError: a folder cannot be read; `os.walk` would take it for an empty one.
     """
 
-    def refuse(error: OSError) -> NoReturn:
+    def raise_unreadable(error: OSError) -> NoReturn:
         raise DataError(f"{error.filename}: cannot be read: {error.strerror}") from error
 
     def identity(path: str | Path) -> tuple[int, int]:
         try:
-            found = os.stat(path)
+            stat = os.stat(path)
         except OSError as error:
-            refuse(error)
-        return found.st_dev, found.st_ino
+            raise_unreadable(error)
+        return stat.st_dev, stat.st_ino
 
     above = {identity(p) for p in (*folder.absolute().parents, *folder.resolve().parents)}
     inside = {os.fspath(folder): (frozenset(above), identity(folder))}
-    for place, folders, names in os.walk(folder, onerror=refuse, followlinks=True):
-        around, own = inside.pop(place)
-        around |= {own}
-        below = {name: identity(os.path.join(place, name)) for name in folders}
-        folders[:] = [name for name in folders if below[name] not in around]
-        inside |= {os.path.join(place, name): (around, below[name]) for name in folders}
-        yield place, folders, names
+    for path, folders, names in os.walk(folder, onerror=raise_unreadable, followlinks=True):
+        ancestors, inode = inside.pop(path)
+        ancestors |= {inode}
+        below = {name: identity(os.path.join(path, name)) for name in folders}
+        folders[:] = [name for name in folders if below[name] not in ancestors]
+        inside |= {os.path.join(path, name): (ancestors, below[name]) for name in folders}
+        yield path, folders, names
 
 
 class Stream:
-    """Bytes of a file, unpacked on the way, with the offset for messages. Used by one thread."""
+    """A file reader that decompresses transparently and tracks the offset for error messages.
+
+    Not thread-safe.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.offset = 0
-        """Bytes read so far, counted in the unpacked data."""
+        """Number of decompressed bytes read so far."""
         self._file: IO[bytes] | None = None
 
     def __enter__(self) -> Stream:
@@ -232,7 +244,7 @@ class Stream:
             self._file.close()
 
     def read(self, limit_bytes: int | None = None) -> bytes:
-        """At most so many bytes (by default one piece); empty only at the end.
+        """Read up to `limit_bytes` (default: one chunk); the result is empty only at EOF.
 
         Raises:
             DataError: the file is cut short or corrupt; names it and the offset.
@@ -243,8 +255,8 @@ class Stream:
         self.offset += len(piece)
         return piece
 
-    def fill(self, target: np.ndarray, what: str) -> None:
-        """Read exactly as much as the contiguous array `target` holds.
+    def fill(self, target: np.ndarray, content: str) -> None:
+        """Fill the contiguous array `target` with the next bytes of the file.
 
         Raises:
             DataError: the file ends before; says how many bytes are missing.
@@ -255,23 +267,23 @@ class Stream:
             piece = self.read(min(CHUNK_BYTES, len(view) - done))
             if not piece:
                 raise DataError(
-                    f"{self.path}: ends at byte {self.offset}, but {what} should go on to byte "
+                    f"{self.path}: ends at byte {self.offset}, but {content} should go on to byte "
                     f"{start + len(view)}: the file is truncated; fetch it again"
                 )
             view[done : done + len(piece)] = np.frombuffer(piece, np.uint8)
             done += len(piece)
 
     def chunks(self) -> Iterator[bytes]:
-        """The rest of the file in pieces.
+        """Yield the rest of the file in chunks.
 
         Raises:
-            DataError: as `read`.
+            DataError: The file is truncated or corrupt.
         """
         while piece := self.read():
             yield piece
 
     def require_end(self, expected: str) -> None:
-        """Check that nothing follows.
+        """Check that the whole file has been read.
 
         Raises:
             DataError: there are bytes beyond this offset.
@@ -284,7 +296,7 @@ class Stream:
 
     @contextmanager
     def reporting(self) -> Iterator[None]:
-        """Turn what decompression raises into an error with file and offset."""
+        """Convert I/O and decompression errors to a `DataError` with the file and offset."""
         unpacked = " of the unpacked data" if self.path.suffix in COMPRESSED else ""
         try:
             yield

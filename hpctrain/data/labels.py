@@ -1,4 +1,4 @@
-"""What targets are: classes, written in whatever numbers, or values to predict."""
+"""Inspects a dataset's targets to distinguish class labels from regression values."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import numpy as np
 _AT_ONCE = 1 << 24
 _FIRST = 1000
 _LOOKED_AT = 1 << 20
-"""Values among which a slip is looked for; of most sets the first thousand tell."""
+"""Number of target values inspected for a wrong task; the first thousand usually decide."""
 _MOST_CLASSES = 1000
 
 
 def whole_set(dataset: Any) -> Any:
-    """What `random_split` and others took a part of. Local."""
-    from torch.utils.data import Subset  # `hpctrain check` reads tables without torch
+    """Return the dataset underneath any `Subset` wrappers, as from `random_split`. Local."""
+    from torch.utils.data import Subset  # `hpctrain check` must run without torch
 
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
@@ -23,7 +23,7 @@ def whole_set(dataset: Any) -> Any:
 
 
 def targets_of(dataset: Any) -> Any:
-    """All targets, if the data set has them in one place; else None. Local."""
+    """Return all targets if the dataset stores them as one array or list, else None. Local."""
     from torch.utils.data import TensorDataset
 
     if isinstance(dataset, TensorDataset) and len(dataset.tensors) == 2:
@@ -32,14 +32,14 @@ def targets_of(dataset: Any) -> Any:
 
 
 def as_classes(targets: np.ndarray, ignored: int | None = None) -> np.ndarray | None:
-    """Classes that are written as floating-point numbers, or as one-hot rows. Local.
+    """Convert float labels or one-hot rows to integer class indices. Local.
 
     Args:
         targets: (N,), (N, 1) or (N, classes).
         ignored: `data.ignore_index`.
 
     Returns:
-        (N,) int64; None where they are no classes.
+        (N,) int64; None if the targets are not class labels.
     """
     if targets.ndim == 1 or targets.shape[1:] == (1,):
         values = targets.reshape(len(targets))
@@ -50,33 +50,33 @@ def as_classes(targets: np.ndarray, ignored: int | None = None) -> np.ndarray | 
         return targets.reshape(len(targets)).astype(np.int64)
     if targets.ndim != 2 or ((targets != 0) & (targets != 1)).any() or (targets.sum(1) != 1).any():
         return None
-    found: np.ndarray = targets.argmax(1)
-    return found
+    classes: np.ndarray = targets.argmax(1)
+    return classes
 
 
 def span(labels: Any, ignored: int | None) -> tuple[int, int]:
-    """The least and the greatest label. Local.
+    """Return the smallest and the largest class label, skipping the ignored index. Local.
 
-    A part at a time: class maps can be larger than the memory.
+    Labels are read in chunks, because segmentation maps can exceed the memory.
     """
     step = max(1, _AT_ONCE // max(1, np.asarray(labels[:1]).size))
-    found = []
-    for at in range(0, len(labels), step):
-        part = np.asarray(labels[at : at + step])
-        if part.dtype.kind == "f":
-            classes = as_classes(part, ignored)
-            part = np.zeros(0, np.int64) if classes is None else classes
-        counted = part if ignored is None else part[part != ignored]
+    ranges = []
+    for start in range(0, len(labels), step):
+        chunk = np.asarray(labels[start : start + step])
+        if chunk.dtype.kind == "f":
+            classes = as_classes(chunk, ignored)
+            chunk = np.zeros(0, np.int64) if classes is None else classes
+        counted = chunk if ignored is None else chunk[chunk != ignored]
         if counted.size:
-            found.append((int(counted.min()), int(counted.max())))
-    return min((low for low, _ in found), default=0), max((high for _, high in found), default=0)
+            ranges.append((int(counted.min()), int(counted.max())))
+    return min((low for low, _ in ranges), default=0), max((high for _, high in ranges), default=0)
 
 
 def question_about(values: Any) -> str:
-    """What a person may have meant by the targets of a regression; "" as a rule. Local.
+    """Return a hint if regression targets are constant or look like class labels, else "". Local.
 
     Args:
-        values: (N, ...) floating-point numbers, an array, a tensor or a data set in a file.
+        values: (N, ...) floats, as an array, a tensor or an HDF5 dataset.
     """
     width = max(1, np.asarray(_plain(values[:1])).size)
     for count in (_FIRST, max(_FIRST, _LOOKED_AT // width)):
@@ -93,5 +93,5 @@ def question_about(values: Any) -> str:
 
 
 def _plain(values: Any) -> Any:
-    """NumPy does not know bfloat16."""
+    """Convert a tensor to float64, as NumPy has no bfloat16; pass other values through."""
     return values.detach().double() if hasattr(values, "detach") else values

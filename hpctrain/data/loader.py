@@ -1,4 +1,4 @@
-"""Batches made ahead of time by one background thread."""
+"""The training data loader, which prefetches batches in background threads."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ import torch
 
 from hpctrain.data.device_prefetch import Sent, ToDevice
 from hpctrain.data.nested_batch import Nested, Part, tensors_of
-from hpctrain.data.sampler import Position, SampleOrder, Step
+from hpctrain.data.sampler import SampleOrder, Step
 from hpctrain.data.spec import Samples, StoredSamples
 from hpctrain.state import State, shard_bounds
 
 
 @dataclass
 class MicroBatches:
-    """A rank's share of a step, a part at a time. Iterating is local.
+    """One rank's batch for a step, iterated as micro-batches for gradient accumulation. Local.
 
-    Parts are as equal as they can be: a last one with the rest could be a single sample, which
-    batch normalisation cannot take.
+    Micro-batches are as equal in size as possible: a remainder could be a single sample, which
+    batch normalization cannot handle.
 
-    On a GPU the share stays in pinned host memory. The first part is on its way while the step
-    before is taken, and each other one when the part before it is: what lies on the device grows
-    neither with the share nor with the batches that are made ahead.
+    With a GPU the batch stays in pinned host memory. The first micro-batch is copied during the
+    previous step, and each later one while its predecessor is computed. GPU memory use therefore
+    grows neither with the batch size nor with the prefetch depth.
     """
 
     inputs: Part
-    """(B, ...) of all parts."""
+    """(B, ...) inputs of all micro-batches."""
     targets: Part
-    """(B, ...)."""
+    """(B, ...) targets of all micro-batches."""
     size: int
-    """Most samples of a part."""
+    """Maximum number of samples per micro-batch."""
     way: ToDevice | None = None
-    """To the GPU; None = the parts stay where they are."""
+    """Copies micro-batches to the GPU; None leaves them on the host."""
     first: Sent | None = None
-    """The first part, on its way."""
+    """The first micro-batch's copy to the GPU, once started."""
 
     def __len__(self) -> int:
         return -(-len(self.targets) // self.size)
@@ -47,26 +47,26 @@ class MicroBatches:
         if self.way is None:
             yield from map(self._part, range(len(self)))
             return
-        before = self.begun()
-        for at in range(1, len(self)):
-            following = self.way.send(*self._part(at))
-            yield before.arrive()
-            before = following
-        yield before.arrive()
+        pending = self.begun()
+        for index in range(1, len(self)):
+            following = self.way.send(*self._part(index))
+            yield pending.arrive()
+            pending = following
+        yield pending.arrive()
 
     def begun(self) -> Sent:
-        """The first part, on its way to the GPU from now on at the latest. Local."""
+        """Start copying the first micro-batch to the GPU, unless already started. Local."""
         if self.first is None:
             assert self.way is not None
             self.first = self.way.send(*self._part(0))
         return self.first
 
-    def _part(self, at: int) -> tuple[Part, Part]:
-        cut = slice(*shard_bounds(len(self.targets), at, len(self)))
-        return self.inputs[cut], self.targets[cut]
+    def _part(self, index: int) -> tuple[Part, Part]:
+        rows = slice(*shard_bounds(len(self.targets), index, len(self)))
+        return self.inputs[rows], self.targets[rows]
 
     def finite(self) -> bool:
-        """Whether no sample holds inf or NaN. Local."""
+        """Return True if no input or target contains inf or NaN. Local."""
         return all(
             bool(tensor.isfinite().all())
             for part in (self.inputs, self.targets)
@@ -74,72 +74,73 @@ class MicroBatches:
         )
 
     def halved(self) -> MicroBatches:
-        """The same samples in two parts. Local."""
+        """Return the same samples regrouped into two micro-batches. Local."""
         return replace(self, size=-(-len(self.targets) // 2), first=None)
 
 
 @dataclass(frozen=True)
 class Batch:
-    """One rank's share of a step, cut into micro-batches."""
+    """One rank's portion of a global batch, split into micro-batches, with the batch sizes."""
 
     epoch: int
     batch_global: int
-    """True number of samples over all ranks."""
+    """Actual number of samples in this step, over all ranks."""
     batch_replica: int
-    """The same over the ranks of this rank's replica; may be 0."""
+    """Number of samples over the ranks of this rank's replica; may be 0."""
     batch_local: int
     """Samples on this rank; may be 0."""
     micro_batches: MicroBatches | tuple[()]
     """(inputs, targets) of at most micro_batch samples each; empty when batch_local is 0."""
     starts_epoch: bool
     scale: float = 1.0
-    """Of each sample's loss, where samples count differently: see `loop.weigh`."""
+    """Factor on each sample's loss, if samples are weighted unequally."""
 
 
 Key = TypeVar("Key")
 Made = TypeVar("Made")
 
 
-def ahead(make: Callable[[Key], Made], keys: Sequence[Key], processes: int) -> Iterator[Made]:
-    """`make` of each key, in order; some are made ahead where processes do the work. Local."""
+def ahead(load: Callable[[Key], Made], keys: Sequence[Key], processes: int) -> Iterator[Made]:
+    """Yield `load(key)` for each key in order, prefetching if there are data workers. Local."""
     if not processes:
-        yield from map(make, keys)
+        yield from map(load, keys)
         return
     with ThreadPoolExecutor(processes) as threads:
-        waiting = deque(threads.submit(make, key) for key in keys[: 2 * processes])
-        for key in [*keys[2 * processes :], *[None] * len(waiting)]:
-            found = waiting.popleft().result()
+        futures = deque(threads.submit(load, key) for key in keys[: 2 * processes])
+        for key in [*keys[2 * processes :], *[None] * len(futures)]:
+            result = futures.popleft().result()
             if key is not None:
-                waiting.append(threads.submit(make, key))
-            yield found
+                futures.append(threads.submit(load, key))
+            yield result
 
 
 class Loader:
-    """Serves the steps of an order as tensors. Every method is local.
+    """Loads each training step's batch in the sampler's order, with prefetching. Local.
 
-    It predicts that the next steps ask for the same batch_global; if they do not, what was made
-    ahead is thrown away and no sample is skipped. The thread touches neither the communicator nor a
-    global random generator.
+    It assumes that the next steps request the same batch_global. If they do not, the prefetched
+    batches are discarded and no sample is skipped. The prefetch threads use neither the
+    communicator nor a global RNG.
 
     Args:
-        samples: the training set.
-        order: the sample order; the loader moves it.
-        micro_batch: most samples in one micro-batch; None = all of the rank's share.
-        prefetch: batches to make ahead; 0 = none, and no thread.
-        device: where tensors go. For CUDA the thread pins them.
-        processes: that read samples: as many batches are made at a time, and twice as many ahead.
+        samples: The training set.
+        sampler: Selects each step's samples; the loader advances it.
+        micro_batch: Maximum samples per micro-batch; None = the rank's whole batch.
+        prefetch: Number of batches to prefetch; 0 = none, and no thread.
+        device: The target device. For CUDA, the thread pins the batches.
+        processes: Number of data workers. As many batches are read concurrently, and twice as
+            many are prefetched.
     """
 
     def __init__(
         self,
         samples: Samples,
-        order: SampleOrder,
+        sampler: SampleOrder,
         micro_batch: int | None = None,
         prefetch: int = 1,
         device: torch.device | None = None,
         processes: int = 0,
     ) -> None:
-        self._order, self._micro_batch = order, micro_batch
+        self._order, self._micro_batch = sampler, micro_batch
         self._depth = prefetch = max(prefetch, 2 * processes)
         self._take = samples.batch
         self._way: ToDevice | None = None
@@ -153,7 +154,7 @@ class Loader:
         )
         self._ahead: deque[tuple[Step, Future[Batch]]] = deque()
         self._next: Step | None = None
-        """Whose first part is to be on its way to a GPU; no other one takes room there."""
+        """The only step whose first micro-batch may be copied to the GPU in advance."""
 
     @property
     def samples_seen(self) -> int:
@@ -161,20 +162,20 @@ class Loader:
         return self._order.samples_seen
 
     def samples_in(self, steps: int, batch_global: int) -> int:
-        """As `SampleOrder.samples_in`."""
+        """Return the number of samples, over all ranks, that the next `steps` steps will use."""
         return self._order.samples_in(steps, batch_global)
 
     @property
     def never_single(self) -> bool:
-        """As `SampleOrder.never_single`."""
+        """True if no rank may receive exactly one sample, as batch normalization requires."""
         return self._order.never_single
 
     def require_company(self, batch_global: int) -> None:
-        """As `SampleOrder.require_company`."""
+        """Raise `ConfigError` if batch normalization would get a single sample on some rank."""
         self._order.require_company(batch_global)
 
     def next(self, batch_global: int, samples_left: int | None = None) -> Batch:
-        """This rank's share of the next step. Blocks only as long as the batch is not ready.
+        """Return this rank's batch for the next step, blocking until it is ready.
 
         Args:
             batch_global: Samples to take over all ranks; fewer come at the end of an epoch.
@@ -182,7 +183,7 @@ class Loader:
 
         Raises:
             ConfigError: batch_global or samples_left is below 1.
-            Exception: whatever reading the samples raised, unchanged; the order has not moved.
+            Exception: whatever reading the samples raised, unchanged; the sampler has not advanced.
         """
         step = self._next = self._order.plan(self._order.position, batch_global, samples_left)
         if self._thread is None:
@@ -198,20 +199,20 @@ class Loader:
         return batch
 
     def state(self) -> State:
-        """The order as served so far, not as made ahead. Local."""
+        """Return the sampler's checkpoint state, not counting prefetched batches. Local."""
         return self._order.state()
 
     def load_state(self, state: State) -> None:
-        """Go to where another run's order stood. Local.
+        """Restore the sampler's position from a checkpoint and drop prefetched batches. Local.
 
         Raises:
-            ConfigError: as `SampleOrder.load_state`.
+            ConfigError: The checkpoint has another dataset size, seed or partition.
         """
         self._discard()
         self._order.load_state(state)
 
     def close(self) -> None:
-        """Join the thread. May be called twice."""
+        """Cancel prefetching and join the background threads. Idempotent."""
         self._discard()
         if self._thread is not None:
             self._thread.shutdown(wait=True)
@@ -223,23 +224,26 @@ class Loader:
         self.close()
 
     def _predict(self, batch_global: int, samples_left: int | None) -> None:
-        """Have the thread make the steps after those under way, as many as `prefetch`."""
+        """Submit the following steps' batches to the thread pool, up to the prefetch depth."""
         assert self._thread is not None
         for step, _ in self._ahead:
             if samples_left is not None:
                 samples_left -= step.batch_global
         while len(self._ahead) <= self._depth and (samples_left is None or samples_left > 0):
-            at: Position = self._ahead[-1][0].after
-            step = self._order.plan(at, batch_global, samples_left)
+            step = self._order.plan(self._ahead[-1][0].after, batch_global, samples_left)
             self._ahead.append((step, self._thread.submit(self._make, step)))
             if samples_left is not None:
                 samples_left -= step.batch_global
 
     def _send_next(self) -> None:
-        """On a GPU. What is not made yet is sent by the thread when it is."""
+        """Start the GPU copy of the next batch if it is loaded; else its thread does so later."""
         if self._way is not None and self._ahead:
-            self._next, made = self._ahead[0]
-            if made.done() and not made.exception() and (parts := made.result().micro_batches):
+            self._next, future = self._ahead[0]
+            if (
+                future.done()
+                and not future.exception()
+                and (parts := future.result().micro_batches)
+            ):
                 parts.begun()
 
     def _discard(self) -> None:
@@ -248,13 +252,14 @@ class Loader:
         self._ahead.clear()
 
     def _make(self, step: Step) -> Batch:
+        """Read this rank's samples for a step and split them into micro-batches."""
         if self._way is not None:
             self._way.enter()
-        mine = self._order.slice(step)
-        count = len(mine.indices)
+        local = self._order.slice(step)
+        count = len(local.indices)
         micro_batches: MicroBatches | tuple[()] = ()
         if count:
-            inputs, targets = self._take(mine.indices, mine.epoch)
+            inputs, targets = self._take(local.indices, local.epoch)
             if self._way is not None:
                 inputs, targets = inputs.pin_memory(), targets.pin_memory()
             size = min(self._micro_batch or count, count)
@@ -263,11 +268,5 @@ class Loader:
             micro_batches = MicroBatches(inputs, targets, size, self._way)
             if self._way is not None and step == self._next:
                 micro_batches.begun()
-        return Batch(
-            mine.epoch,
-            mine.batch_global,
-            mine.batch_replica,
-            count,
-            micro_batches,
-            mine.starts_epoch,
-        )
+        sizes = local.batch_global, local.batch_replica, count
+        return Batch(local.epoch, *sizes, micro_batches, local.starts_epoch)

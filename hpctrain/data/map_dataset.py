@@ -1,4 +1,4 @@
-"""Items of a person's data set, read one by one and made into batches."""
+"""Reads the items of a map-style PyTorch dataset and collates them into batches."""
 
 from __future__ import annotations
 
@@ -22,79 +22,79 @@ from hpctrain.errors import DataError
 
 @dataclass(frozen=True)
 class ItemReader:
-    """Makes batches of items."""
+    """Reads dataset items by index and collates them into (inputs, targets) batches."""
 
     kind: str
-    """For messages."""
+    """The value of `data.kind`, for error messages."""
     collate: Callable[[list[Any]], Any] | None
     lock: Lock = field(default_factory=Lock)
-    """Where the rank reads, an evaluation and the thread that works ahead take turns: a data set
-    may have a place in a file."""
+    """Serializes reads by evaluation and the prefetch thread: a dataset may keep a file position.
+    """
 
     def read(self, dataset: Any, rows: Sequence[int]) -> tuple[Part, Part]:
-        """Inputs and targets; nothing for targets where items are no pairs. Local.
+        """Read and collate items into (inputs, targets); targets are empty for non-pairs. Local.
 
         Raises:
-            DataError: they do not make a batch of numbers, or a file behind them cannot be read.
+            DataError: The items cannot be collated into tensors, or a file cannot be read.
         """
         items: list[Any] = []
-        at_once = isinstance(dataset, Rows) or hasattr(whole_set(dataset), "__getitems__")
+        batched = isinstance(dataset, Rows) or hasattr(whole_set(dataset), "__getitems__")
         with self.lock:
             try:
                 if isinstance(dataset, Rows) and not self.collate:
                     inputs, targets = dataset.batch(rows)
                     return _kept(inputs), _kept(targets)
-                if at_once:
+                if batched:
                     items = dataset.__getitems__(rows)
                 else:
                     for row in rows:
                         items.append(dataset[row])
             except OSError as error:
-                one = f"one of the rows {min(rows)} to {max(rows)}"
-                if not at_once:
-                    one = f"item {rows[len(items)]}"
+                culprit = f"one of the rows {min(rows)} to {max(rows)}"
+                if not batched:
+                    culprit = f"item {rows[len(items)]}"
                 raise DataError(
-                    f'data.kind = "{self.kind}": {one} cannot be read: {error}. Put another one in '
-                    "its place: a run that goes on needs as many as before"
+                    f'data.kind = "{self.kind}": {culprit} cannot be read: {error}. Put another '
+                    "one in its place: a resumed run needs the same number of items"
                 ) from error
         if items and not self.collate and _has_picture(items[0]):
-            items = [(_pixels(picture), target) for picture, target in items]
+            items = [(_pixels(image), target) for image, target in items]
         try:
-            made = self.collate(items) if self.collate else default_collate(items)
+            batch = self.collate(items) if self.collate else default_collate(items)
         except (TypeError, RuntimeError, ValueError) as error:
             raise DataError(
                 f'data.kind = "{self.kind}": {_odd_one(items, rows) or error}; items must hold '
                 "numbers, arrays or tensors of one shape, or data.collate must name a function "
                 "that makes a batch of them"
             ) from error
-        if isinstance(made, list | tuple) and len(made) == 2:
-            return self._part(made[0], rows), self._part(made[1], rows)
-        return self._part(made, rows), Nested(None, len(rows))
+        if isinstance(batch, list | tuple) and len(batch) == 2:
+            return self._part(batch[0], rows), self._part(batch[1], rows)
+        return self._part(batch, rows), Nested(None, len(rows))
 
-    def _part(self, made: Any, rows: Sequence[int]) -> Part:
-        """Tensors in float32, float64 where the items are that, or int64."""
-        for leaf in tensors_of(made):
+    def _part(self, batch: Any, rows: Sequence[int]) -> Part:
+        """Check that each collated tensor has one row per item, and cast it to a batch dtype."""
+        for leaf in tensors_of(batch):
             if not isinstance(leaf, Tensor) or leaf.ndim == 0 or len(leaf) != len(rows):
-                what = f"shape {tuple(leaf.shape)}" if isinstance(leaf, Tensor) else repr(leaf)[:40]
+                kind = f"shape {tuple(leaf.shape)}" if isinstance(leaf, Tensor) else repr(leaf)[:40]
                 raise DataError(
-                    f'data.kind = "{self.kind}": a batch of {len(rows)} items holds {what}; it '
+                    f'data.kind = "{self.kind}": a batch of {len(rows)} items holds {kind}; it '
                     "must hold tensors with one entry for each item"
                 )
-        if isinstance(made, Tensor):
-            return _kept(made)
-        return Nested(map_tensors(made, _kept), len(rows))
+        if isinstance(batch, Tensor):
+            return _kept(batch)
+        return Nested(map_tensors(batch, _kept), len(rows))
 
 
 @dataclass(frozen=True)
 class DatasetSamples:
-    """Chosen items of a map-style data set, a `Samples`."""
+    """A `Samples` view of selected items of a map-style PyTorch dataset."""
 
     dataset: Dataset[Any]
     rows: np.ndarray
     spec: Spec
     reader: ItemReader
     name: str
-    """"training" or "held-out"."""
+    """The split's name: "training" or "held-out"."""
     workers: Workers | None = None
 
     def __len__(self) -> int:
@@ -102,24 +102,25 @@ class DatasetSamples:
 
     @property
     def nbytes(self) -> int:
-        """0: what a user's data set holds is not known."""
+        """Always 0, because the memory use of a custom dataset is unknown."""
         return 0
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Part, Part]:
-        chosen, spec = self.rows[indices].tolist(), self.spec
+        """Read a batch, then validate its targets and convert them for the task."""
+        rows, spec = self.rows[indices].tolist(), self.spec
         if self.workers is None:
-            inputs, targets = self.reader.read(self.dataset, chosen)
+            inputs, targets = self.reader.read(self.dataset, rows)
         else:
-            inputs, targets = self.workers.read(int(self.name == "held-out"), chosen, epoch)
+            inputs, targets = self.workers.read(int(self.name == "held-out"), rows, epoch)
         if spec.task == "own":
             return inputs, targets
-        where = f'data.kind = "{self.reader.kind}"'
+        prefix = f'data.kind = "{self.reader.kind}"'
         if isinstance(targets, Nested):
-            raise DataError(f"{where}: items {chosen[0]} to {chosen[-1]} are not as the first one")
+            raise DataError(f"{prefix}: items {rows[0]} to {rows[-1]} are not as the first one")
         if spec.task == "regression":
-            if targets.numel() != len(chosen) * spec.n_outputs:
+            if targets.numel() != len(rows) * spec.n_outputs:
                 raise DataError(
-                    f"{where}: items {chosen[0]} to {chosen[-1]} of the {self.name} set have "
+                    f"{prefix}: items {rows[0]} to {rows[-1]} of the {self.name} set have "
                     f"targets of shape {tuple(targets.shape[1:])}, where the first training item "
                     f"has {spec.n_outputs} value(s)"
                 )
@@ -128,21 +129,21 @@ class DatasetSamples:
             classes = as_classes(targets.double().numpy(), spec.ignore_index)
             if classes is None:
                 raise DataError(
-                    f"{where}: items {chosen[0]} to {chosen[-1]} of the {self.name} set have "
+                    f"{prefix}: items {rows[0]} to {rows[-1]} of the {self.name} set have "
                     'targets that are no classes: task = "classification" takes whole numbers from '
                     "0 on, or rows of zeros with a single one"
                 )
             targets = torch.from_numpy(classes)
-        targets = targets.long()  # from truth values
+        targets = targets.long()  # labels may be bool
         if spec.task == "classification" and not spec.many_labels:
-            targets = targets.flatten()  # from (B, 1), where labels are kept so
+            targets = targets.flatten()  # labels may be stored as (B, 1)
         wrong = (targets < 0) | (targets >= spec.n_outputs)
         if spec.ignore_index is not None:
             wrong &= targets != spec.ignore_index
         bad = torch.nonzero(wrong)
         if len(bad):
             raise DataError(
-                f"{where}: item {chosen[int(bad[0, 0])]} has target {int(targets[tuple(bad[0])])}, "
+                f"{prefix}: item {rows[int(bad[0, 0])]} has target {int(targets[tuple(bad[0])])}, "
                 f"which is not in 0..{spec.n_outputs - 1}; set data.n_outputs, correct the data, "
                 "or set data.ignore_index where it does not count"
             )
@@ -150,11 +151,11 @@ class DatasetSamples:
 
     @property
     def lists_labels(self) -> bool:
-        """Whether `labels` need not read every item."""
+        """True if the dataset stores all targets, so labels are known without reading items."""
         return targets_of(self.dataset) is not None
 
     def labels(self) -> np.ndarray | None:
-        """Read from the data set's `targets`; without it, from every item."""
+        """Return each sample's class from the dataset's `targets`, or by reading all items."""
         if self.spec.task != "classification" or self.spec.many_labels:
             return None
         if self.lists_labels:
@@ -168,7 +169,7 @@ class DatasetSamples:
 
 
 def form_of(inputs: Part, targets: Part) -> str:
-    """What items are that are no pairs of tensors, and how they become some; "" where they are."""
+    """Describe items that are not (input, target) tensor pairs, with a remedy; "" for pairs."""
     tree = inputs.tree if isinstance(inputs, Nested) else None
     if isinstance(tree, Mapping) and isinstance(targets, Nested):
         return (
@@ -187,7 +188,7 @@ def form_of(inputs: Part, targets: Part) -> str:
 
 
 def _has_picture(item: Any) -> bool:
-    """Whether an input is a picture of PIL, as torchvision's data sets give without a transform."""
+    """Return True if the item's input is a PIL image, as from torchvision without a transform."""
     return (
         isinstance(item, tuple)
         and len(item) == 2
@@ -196,14 +197,14 @@ def _has_picture(item: Any) -> bool:
     )
 
 
-def _pixels(picture: Any) -> Tensor:
-    """(channels, height, width) float32 on the scale 0 to 1, as torchvision's ToTensor."""
-    pixels = torch.from_numpy(np.array(picture))
+def _pixels(image: Any) -> Tensor:
+    """Convert a PIL image to a float32 (C, H, W) tensor from 0 to 1, like `ToTensor`."""
+    pixels = torch.from_numpy(np.array(image))
     return (pixels[None] if pixels.ndim == 2 else pixels.movedim(2, 0)) / 255
 
 
 def _odd_one(items: Sequence[Any], rows: Sequence[int]) -> str:
-    """The first item that holds something else than the first one, or no number at all."""
+    """Describe the first item that holds None or differs in shape from the first; else ""."""
     first: list[tuple[int, ...]] = []
     for item, row in zip(items, rows, strict=True):
         parts = item.values() if isinstance(item, Mapping) else item
@@ -217,6 +218,7 @@ def _odd_one(items: Sequence[Any], rows: Sequence[int]) -> str:
 
 
 def _kept(tensor: Tensor) -> Tensor:
+    """Cast integers to int64 and half precision to float32; keep other dtypes."""
     return tensor.to(_KEPT_AS.get(tensor.dtype, torch.int64))
 
 

@@ -1,4 +1,4 @@
-"""Batches of any nesting, which are cut and moved as one tensor is."""
+"""Batches of tensors nested in dicts, lists and tuples that slice and move like one tensor."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from torch import Tensor
 
 
 class Nested:
-    """Tensors in dictionaries, lists and tuples; the first dimension of each counts samples.
+    """A batch of tensors nested in dicts, lists and tuples, with samples along dimension 0.
 
-    It has the verbs of a tensor that a batch needs on its way, so that nobody there tells the two
-    apart. All are local.
+    It implements the tensor methods that the data pipeline calls, so that the pipeline treats both
+    alike. Local.
 
     Args:
-        tree: The tensors; None where there is nothing but a number of samples.
-        size: Samples.
+        tree: The nested tensors; None for an empty batch that only has a size.
+        size: The number of samples.
     """
 
     def __init__(self, tree: Any, size: int) -> None:
@@ -26,61 +26,61 @@ class Nested:
     def __len__(self) -> int:
         return self._size
 
-    def __getitem__(self, part: slice) -> Nested:
-        kept = len(range(*part.indices(self._size)))
-        return Nested(map_tensors(self.tree, lambda tensor: tensor[part]), kept)
+    def __getitem__(self, rows: slice) -> Nested:
+        size = len(range(*rows.indices(self._size)))
+        return Nested(map_tensors(self.tree, lambda tensor: tensor[rows]), size)
 
     def split(self, size: int) -> list[Nested]:
-        """In parts of at most `size` samples."""
+        """Split the batch into chunks of at most `size` samples."""
         return [self[start : start + size] for start in range(0, self._size, size)]
 
-    def to(self, *where: Any, **how: Any) -> Nested:
-        """On another device."""
-        return self._changed(lambda tensor: tensor.to(*where, **how))
+    def to(self, *args: Any, **kwargs: Any) -> Nested:
+        """Return the batch with `Tensor.to` applied to every tensor."""
+        return self._changed(lambda tensor: tensor.to(*args, **kwargs))
 
     def pin_memory(self) -> Nested:
-        """In memory that a GPU reads by itself."""
+        """Return a copy of the batch in pinned host memory, for asynchronous GPU copies."""
         return self._changed(lambda tensor: tensor.pin_memory())
 
     def floats_as(self, dtype: torch.dtype) -> Nested:
-        """With its floating-point tensors in `dtype`; finer ones, such as time stamps, stay so."""
+        """Promote floating-point tensors to at least `dtype`; wider ones keep their dtype."""
         return self._changed(
             lambda t: t.to(torch.promote_types(t.dtype, dtype)) if t.is_floating_point() else t
         )
 
     def record_stream(self, stream: torch.cuda.Stream) -> None:
-        """As of a tensor."""
+        """Call `Tensor.record_stream` on every tensor of the batch."""
         for tensor in tensors_of(self.tree):
             tensor.record_stream(stream)
 
     @property
     def device(self) -> torch.device:
-        """Of its tensors."""
+        """The device of the batch's first tensor; the CPU if it has none."""
         return next((tensor.device for tensor in tensors_of(self.tree)), torch.device("cpu"))
 
-    def _changed(self, change: Callable[[Tensor], Tensor]) -> Nested:
-        return Nested(map_tensors(self.tree, change), self._size)
+    def _changed(self, transform: Callable[[Tensor], Tensor]) -> Nested:
+        return Nested(map_tensors(self.tree, transform), self._size)
 
 
 Part = Tensor | Nested
-"""Inputs or targets of some samples."""
+"""The inputs or the targets of a batch: one tensor or a nested structure of tensors."""
 
 
-def map_tensors(tree: Any, change: Callable[[Tensor], Any]) -> Any:
-    """The same nesting with other tensors. Local."""
+def map_tensors(tree: Any, transform: Callable[[Tensor], Any]) -> Any:
+    """Apply a function to every tensor in nested dicts, lists and tuples. Local."""
     if isinstance(tree, Tensor):
-        return change(tree)
+        return transform(tree)
     if isinstance(tree, Mapping):
-        return {key: map_tensors(value, change) for key, value in tree.items()}
+        return {key: map_tensors(value, transform) for key, value in tree.items()}
     if isinstance(tree, tuple) and hasattr(tree, "_fields"):
-        return type(tree)(*(map_tensors(value, change) for value in tree))
+        return type(tree)(*(map_tensors(value, transform) for value in tree))
     if isinstance(tree, list | tuple):
-        return type(tree)(map_tensors(value, change) for value in tree)
+        return type(tree)(map_tensors(value, transform) for value in tree)
     return tree
 
 
 def tensors_of(tree: Any) -> Iterator[Any]:
-    """What lies at the ends of a nesting, tensors as a rule. Local."""
+    """Yield the leaves of nested dicts, lists and tuples (usually tensors), except None. Local."""
     if isinstance(tree, Mapping):
         tree = list(tree.values())
     if isinstance(tree, list | tuple):
@@ -91,23 +91,23 @@ def tensors_of(tree: Any) -> Iterator[Any]:
 
 
 def joined(parts: Sequence[Any]) -> Any:
-    """Batches of the same nesting as one. Local.
+    """Concatenate batches with the same nested structure along dimension 0. Local.
 
     Raises:
-        ValueError: they do not fit together.
+        ValueError: Their shapes or their non-tensor values differ.
     """
     first = parts[0]
     if isinstance(first, Tensor) and first.ndim:
-        if any(one.shape[1:] != first.shape[1:] for one in parts):
+        if any(part.shape[1:] != first.shape[1:] for part in parts):
             raise ValueError("batches have different shapes")
         return torch.cat([*parts])
     if isinstance(first, Mapping):
-        return type(first)({name: joined([one[name] for one in parts]) for name in first})  # type: ignore[call-arg]
+        return type(first)({name: joined([part[name] for part in parts]) for name in first})  # type: ignore[call-arg]
     if isinstance(first, list | tuple):
-        if not any(isinstance(one, Tensor) for one in tensors_of(first)):
-            return type(first)(one for part in parts for one in part)
-        members = [joined(some) for some in zip(*parts, strict=True)]
+        if not any(isinstance(leaf, Tensor) for leaf in tensors_of(first)):
+            return type(first)(leaf for part in parts for leaf in part)
+        members = [joined(column) for column in zip(*parts, strict=True)]
         return type(first)(*members) if hasattr(first, "_fields") else type(first)(members)
-    if any(one is not first and bool(one != first) for one in parts):
+    if any(part is not first and bool(part != first) for part in parts):
         raise ValueError(f"batches hold a {type(first).__name__} each")
     return first

@@ -1,7 +1,7 @@
-"""Data copied to a disk of each node before training, which reads them again at every epoch.
+"""Stages a dataset on each node's local disk before training (`data.stage`).
 
-A shared file system serves all nodes of a cluster; many small reads from many ranks are what it
-does worst. What an earlier job, or an attempt that was cut short, has copied is not copied again.
+Training rereads the files in every epoch, and many small reads from many ranks are the worst load
+for a shared file system. Files that an earlier or interrupted job copied are not copied again.
 """
 
 from __future__ import annotations
@@ -28,33 +28,32 @@ from hpctrain.transport.private_tmpdir import private_folder
 from hpctrain.units import size_text, time_text
 
 _ASIDE = ".staging-"
-"""Beginning of the name of a file that is half copied; locked by who copies."""
+"""Name prefix of a partly copied file, which the copying process keeps locked."""
 _AT_ONCE = 8
-"""Files under way: a shared file system answers slowly, and many at a time."""
+"""Number of concurrent copies, which hides the latency of a shared file system."""
 _TELL_EVERY_S = 10.0
 
 
-def staged(source: Any, node: Communicator, tell: Callable[[str], None]) -> Any:
-    """Collective over the node, whose first rank copies. The table that reads the copies.
+def staged(source: Any, node: Communicator, log: Callable[[str], None]) -> Any:
+    """Copy the data files to node-local storage and return a config that points to the copies.
+
+    Collective over the node; its first rank copies.
 
     Args:
-        source: A [data] table; without `stage` it comes back as it is.
+        source: The [data] section; returned unchanged if `stage` is not set.
         node: The ranks of one node.
-        tell: Shows a line for people.
+        log: Prints a progress message.
 
     Raises:
-        ConfigError: `stage` names a variable that is not set on this node, or lies in the data.
-        DataError: a file is missing, cannot be copied or finds no room.
+        ConfigError: `stage` uses a variable that is unset on this node, or lies inside the data.
+        DataError: A file is missing or cannot be copied, or the disk is too small.
     """
     if not isinstance(source, OnDisk) or not source.stage:
         return source
 
     def copy_all() -> dict[str, str]:
         folder = _folder(source.stage)
-        places = {}
-        for key, path in source.files().items():
-            places[key] = str(_copied(path, folder, tell))
-        return places
+        return {key: str(_copied(path, folder, log)) for key, path in source.files().items()}
 
     return source.moved(agree(node, copy_all))
 
@@ -69,8 +68,8 @@ def _folder(stage: str) -> Path:
     return path.absolute()
 
 
-def _copied(source: Path, stage: Path, tell: Callable[[str], None]) -> Path:
-    """A copy of the file or folder `source` below `stage`, which holds nothing else."""
+def _copied(source: Path, stage: Path, log: Callable[[str], None]) -> Path:
+    """Copy a file or folder into a private directory under `stage`; return the copy's path."""
     if source.resolve() in (stage.resolve(), *stage.resolve().parents):
         raise ConfigError(
             f"data.stage: {stage} lies in {source}, which would hold its own copy; name a folder "
@@ -78,87 +77,92 @@ def _copied(source: Path, stage: Path, tell: Callable[[str], None]) -> Path:
         )
     digest = hashlib.sha256(os.fsencode(source.absolute())).hexdigest()[:12]
     try:
-        own = private_folder(stage, f"hpctrain-data-{digest}")
-        here, there = source.parent, own / "files"
-        target = there / source.name
-        listed = _listed(source) if source.is_dir() else {".": [source.name]}
-        _make_folders(there, listed, own / "copied.jsonl")
-        pairs = ((here / below / n, there / below / n) for below in listed for n in listed[below])
-        left = [(a, b) for a, b in pairs if not _same(a, b)]
-        sizes = {a: a.stat().st_size for a, _ in left}
+        private = private_folder(stage, f"hpctrain-data-{digest}")
+        src, dst = source.parent, private / "files"
+        target = dst / source.name
+        listing = _listed(source) if source.is_dir() else {".": [source.name]}
+        _make_folders(dst, listing, private / "copied.jsonl")
+        pairs = (
+            (src / subdir / n, dst / subdir / n) for subdir in listing for n in listing[subdir]
+        )
+        pending = [(a, b) for a, b in pairs if not _same(a, b)]
+        sizes = {a: a.stat().st_size for a, _ in pending}
         total = sum(sizes.values())
-        free = shutil.disk_usage(own).free
+        size, free = size_text(total), shutil.disk_usage(private).free
         if total > free:
             raise DataError(
-                f"data.stage: {source} needs {size_text(total)} more on {os.uname().nodename}, and "
+                f"data.stage: {source} needs {size} more on {os.uname().nodename}, and "
                 f"{stage} has {size_text(free)} free; name a larger disk, or drop the key"
             )
-        began = told = time.monotonic()
+        started = logged = time.monotonic()
         done = 0
         with ThreadPoolExecutor(_AT_ONCE) as pool:
-            jobs = {pool.submit(_copy, a, b): a for a, b in left}
+            jobs = {pool.submit(_copy, a, b): a for a, b in pending}
             try:
                 for job in as_completed(jobs):
                     job.result()
                     done += sizes[jobs[job]]
-                    if time.monotonic() - told > _TELL_EVERY_S:
-                        told = time.monotonic()
-                        tell(f"data.stage: {size_text(done)} of {size_text(total)} copied")
+                    if time.monotonic() - logged > _TELL_EVERY_S:
+                        logged = time.monotonic()
+                        log(f"data.stage: {size_text(done)} of {size} copied")
             except BaseException:
                 pool.shutdown(cancel_futures=True)
                 raise
-        took = time_text(time.monotonic() - began)
-        tell(f"data.stage: {len(left)} file(s), {size_text(total)}, copied to {target} in {took}")
+        elapsed = time_text(time.monotonic() - started)
+        log(f"data.stage: {len(pending)} file(s), {size}, copied to {target} in {elapsed}")
     except OSError as error:
         raise DataError(f"data.stage: {source} cannot be copied to {target}: {error}") from error
     return target
 
 
 def _listed(folder: Path) -> dict[str, list[str]]:
-    """Names of the files in each folder at or below this one, by the way from the one above."""
-    return {os.path.relpath(place, folder.parent): names for place, _, names in walk(folder)}
+    """Return the file names in each directory of a tree, keyed by path from the tree's parent."""
+    return {os.path.relpath(parent, folder.parent): names for parent, _, names in walk(folder)}
 
 
-def _make_folders(copy: Path, listed: Mapping[str, Sequence[str]], record: Path) -> None:
-    """Make the folders of a copy, and delete in it what an earlier job copied and has since gone.
+def _make_folders(copy: Path, listing: Mapping[str, Sequence[str]], manifest: Path) -> None:
+    """Create the staged copy's directories and delete files that the source no longer has.
 
-    Nodes with and without an earlier copy would else train on different samples.
+    Otherwise nodes with and without an earlier copy would train on different samples.
 
     Args:
-        copy: Holds what `listed` names, from here on.
-        listed: Names of files by folder, relative to `copy`.
-        record: Names all that was ever copied, a line each. Nothing else is deleted.
+        copy: The directory of the staged copy.
+        listing: The source's file names by directory, relative to `copy`.
+        manifest: Lists every file ever copied, one per line. Nothing else is deleted.
 
     Raises:
-        DataError: `copy` holds what was not copied.
+        DataError: `copy` holds a file that staging did not put there.
     """
-    there = list(os.walk(copy, topdown=False))
-    wanted = {os.path.normpath(f"{below}/{name}") for below in listed for name in listed[below]}
+    existing = list(os.walk(copy, topdown=False))
+    expected = {
+        os.path.normpath(f"{subdir}/{name}") for subdir in listing for name in listing[subdir]
+    }
     copied = set()
-    with record.open("a+") as file:  # read after looking: another job writes a name before the file
+    # Read the manifest after the scan: a concurrent job lists a file before it creates it.
+    with manifest.open("a+") as file:
         file.seek(0)
         for line in file:
-            with suppress(ValueError):  # cut short
+            with suppress(ValueError):  # a truncated line
                 copied.add(json.loads(line))
-        file.writelines(f"\n{json.dumps(name)}" for name in sorted(wanted - copied))
-    for place, folders, names in there:
-        for path in (Path(place, name) for name in names):
+        file.writelines(f"\n{json.dumps(name)}" for name in sorted(expected - copied))
+    for parent, folders, names in existing:
+        for path in (Path(parent, name) for name in names):
             name = os.path.relpath(path, copy)
             if path.name.startswith(_ASIDE):
                 if _abandoned(path):
                     path.unlink(missing_ok=True)
             elif name not in copied:
                 raise _not_copied(path)
-            elif name not in wanted:
+            elif name not in expected:
                 path.unlink(missing_ok=True)
-        for path in (Path(place, name) for name in folders):
+        for path in (Path(parent, name) for name in folders):
             if path.is_symlink():
                 raise _not_copied(path)
-        if os.path.relpath(place, copy) not in listed:
+        if os.path.relpath(parent, copy) not in listing:
             with suppress(OSError):  # not empty
-                os.rmdir(place)
-    for below in listed:
-        (copy / below).mkdir(parents=True, exist_ok=True)
+                os.rmdir(parent)
+    for subdir in listing:
+        (copy / subdir).mkdir(parents=True, exist_ok=True)
 
 
 def _not_copied(path: Path) -> DataError:
@@ -169,30 +173,31 @@ def _not_copied(path: Path) -> DataError:
 
 
 def _same(source: Path, target: Path) -> bool:
+    """Return True if `target` exists with the size and modification time of `source`."""
     if not target.exists():
         return False
     original, copy = source.stat(), target.stat()
     return (original.st_size, original.st_mtime_ns) == (copy.st_size, copy.st_mtime_ns)
 
 
-def _abandoned(aside: Path) -> bool:
-    """Whether who copied into this file was killed."""
-    with suppress(OSError), aside.open("r+b") as file:
+def _abandoned(partial: Path) -> bool:
+    """Return True if no process holds the lock of a partly copied file."""
+    with suppress(OSError), partial.open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return True
     return False
 
 
 def _copy(source: Path, target: Path) -> None:
-    """As a whole or not at all: another job of this node may read the folder."""
-    number, aside = tempfile.mkstemp(dir=target.parent, prefix=_ASIDE)
+    """Copy a file through a temporary name and a rename, as another job may read the folder."""
+    descriptor, partial = tempfile.mkstemp(dir=target.parent, prefix=_ASIDE)
     try:
         with suppress(OSError):  # a disk without locks
-            fcntl.flock(number, fcntl.LOCK_EX)
-        shutil.copy2(source, aside)
-        if not _same(source, Path(aside)):
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        shutil.copy2(source, partial)
+        if not _same(source, Path(partial)):
             raise DataError(f"data.stage: {source} changed while it was copied; start again")
-        os.replace(aside, target)
+        os.replace(partial, target)
     finally:
-        Path(aside).unlink(missing_ok=True)
-        os.close(number)
+        Path(partial).unlink(missing_ok=True)
+        os.close(descriptor)

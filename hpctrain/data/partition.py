@@ -1,4 +1,4 @@
-"""Fixed parts of the training set, one per rank, for methods that train on local data.
+"""Non-IID partitions of the training set among ranks, and the train/validation split.
 
     shard:      sort by label, cut into P contiguous pieces of equal size
     dirichlet:  for each class k: p ~ Dirichlet(alpha·1_P), rank r gets the share p_r of class k
@@ -25,10 +25,12 @@ if TYPE_CHECKING:
 
 
 def shards_of(source: Source, train: Samples, size: int, seed: int) -> list[np.ndarray] | None:
-    """Each rank's own sample numbers as `source` asks, None for iid. Local, equal on all ranks.
+    """Return each rank's sample indices under `data.partition`, or None for iid.
+
+    The result is identical on all ranks. Local.
 
     Raises:
-        ConfigError: as `by_dirichlet`.
+        ConfigError: A Dirichlet partition is requested, but the samples have no labels.
     """
     if source.partition == "iid":
         return None
@@ -40,19 +42,19 @@ def shards_of(source: Source, train: Samples, size: int, seed: int) -> list[np.n
 
 
 def by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -> list[np.ndarray]:
-    """Contiguous pieces of the samples sorted by label, one per rank. Local.
+    """Sort the samples by label and cut them into one contiguous shard per rank. Local.
 
     Without labels (text, regression) the samples stay in their stored order.
     """
-    whole = np.arange(n_samples) if labels_N is None else np.argsort(labels_N, kind="stable")
-    pieces = [whole[slice(*shard_bounds(n_samples, rank, size))] for rank in range(size)]
+    order = np.arange(n_samples) if labels_N is None else np.argsort(labels_N, kind="stable")
+    pieces = [order[slice(*shard_bounds(n_samples, rank, size))] for rank in range(size)]
     return [_compact(np.sort(piece), n_samples) for piece in pieces]
 
 
 def by_dirichlet(
     labels_N: np.ndarray | None, size: int, alpha: float, seed: int
 ) -> list[np.ndarray]:
-    """Random label mixtures, one per rank; every sample in exactly one. Local.
+    """Divide each class among the ranks in Dirichlet(alpha) proportions; return the shards. Local.
 
     Raises:
         ConfigError: the samples have no labels.
@@ -76,32 +78,32 @@ def by_dirichlet(
 def hold_out(
     labels_N: np.ndarray | None, n_samples: int, fraction: float, instead: str = ""
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Sample numbers (train, test): `fraction` of every class is held out. Local.
+    """Return (train, validation) indices of a stratified random split. Local.
 
-    The same split for every seed, so that runs can be compared. Without labels, plainly random.
+    The split is the same for every seed, so that runs are comparable.
 
     Args:
-        labels_N: Classes.
-        n_samples: Of the whole set.
-        fraction: `data.test_fraction`.
-        instead: What else a person may do where nothing is left for training or evaluations.
+        labels_N: Class labels; None gives an unstratified split.
+        n_samples: The size of the dataset.
+        fraction: The fraction of each class to hold out, `data.test_fraction`.
+        instead: An alternative remedy to suggest in the error message.
 
     Raises:
-        DataError: nothing is left for one of them.
+        DataError: One of the two splits would be empty.
     """
     share = f"{fraction:g}" if labels_N is None else f"{fraction:g} of each class"
     rng = generator(Purpose.SPLIT)
-    held = np.zeros(n_samples, bool)
+    is_test = np.zeros(n_samples, bool)
     labels_N = np.zeros(n_samples, np.int64) if labels_N is None else labels_N
     for label in np.unique(labels_N):
         members = rng.permutation(np.flatnonzero(labels_N == label))
-        held[members[: round(fraction * len(members))]] = True
-    if held.all() or not held.any():
+        is_test[members[: round(fraction * len(members))]] = True
+    if is_test.all() or not is_test.any():
         raise DataError(
-            f"data.test_fraction = {share} holds out {'all' if held.any() else 'none'} of the "
+            f"data.test_fraction = {share} holds out {'all' if is_test.any() else 'none'} of the "
             f"{n_samples:,} samples; change it{instead and f', or {instead}'}"
         )
-    return np.flatnonzero(~held), np.flatnonzero(held)
+    return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 
 
 def _compact(indices: np.ndarray, n_samples: int) -> np.ndarray:

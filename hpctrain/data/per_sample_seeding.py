@@ -1,4 +1,4 @@
-"""Seeds the global generators of Python, NumPy and torch for one sample, and restores them."""
+"""Seeds the global RNGs of Python, NumPy and torch for one sample, and restores them."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from hpctrain.data.shared_rng import HERE
 
 @contextmanager
 def seeded(bits: int) -> Iterator[Callable[[int], None]]:
-    """Let code that draws from global generators draw what `bits` say, and put them back. Local.
+    """Seed the global CPU RNGs of Python, NumPy and torch, and restore them on exit. Local.
 
     Yields:
-        What seeds them again, for the next sample; those of GPUs are left alone.
+        A function that reseeds them for the next sample. GPU RNGs are not touched.
     """
-    before = random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002
-    equal, HERE.equal = HERE.equal, None  # permutations too are what `bits` say
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002
+    shared, HERE.equal = HERE.equal, None  # shuffles must follow this seed too
 
     _seed(bits)
     try:
         yield _seed
     finally:
-        random.setstate(before[0])
-        np.random.set_state(before[1])  # noqa: NPY002
-        torch.set_rng_state(before[2])
-        HERE.equal = equal
+        random.setstate(states[0])
+        np.random.set_state(states[1])  # noqa: NPY002
+        torch.set_rng_state(states[2])
+        HERE.equal = shared
 
 
 def _seed(bits: int) -> None:
@@ -40,7 +40,10 @@ def _seed(bits: int) -> None:
 
 
 class SeedingIndex:
-    """Seeds the worker process of a `DataLoader` that is sent it, and arrives there as an index."""
+    """A sample index that seeds the `DataLoader` worker in which it is unpickled.
+
+    The worker receives the plain index.
+    """
 
     def __init__(self, bits: int, index: Any) -> None:
         self._bits, self._index = bits, index

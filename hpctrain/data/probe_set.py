@@ -1,7 +1,7 @@
-"""Training samples kept aside, for a batch on which all replicas are compared.
+"""Reserves training samples as a probe set, on which the replicas' losses are compared.
 
-Nobody trains on them, so the comparison favours nobody, whatever shard a rank has; they are not
-of the held-out set, so that stays unseen.
+No rank trains on them, so the comparison favours no rank's shard. They are not taken from the
+validation set, which therefore stays unseen.
 """
 
 from __future__ import annotations
@@ -16,64 +16,66 @@ from hpctrain.errors import ConfigError
 
 
 class Subset:
-    """Some samples of a set, numbered anew; a `Samples`.
+    """A re-indexed subset of a `Samples` dataset.
 
     Args:
-        base: The set.
-        chosen: Its sample numbers, ascending.
+        base: The full dataset.
+        rows: The selected indices into `base`, ascending.
     """
 
-    def __init__(self, base: Samples, chosen: np.ndarray) -> None:
-        self._base, self._chosen = base, chosen
+    def __init__(self, base: Samples, rows: np.ndarray) -> None:
+        self._base, self._chosen = base, rows
 
     @property
     def nbytes(self) -> int:
-        """Of the whole set: no sample is stored twice."""
+        """Size of the underlying dataset in bytes; the subset stores no samples itself."""
         return self._base.nbytes
 
     def __len__(self) -> int:
         return len(self._chosen)
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Part, Part]:
-        """As `Samples.batch`."""
+        """Return (inputs, targets) for the given indices into the subset."""
         return self._base.batch(self._chosen[indices], epoch)
 
     def labels(self) -> np.ndarray | None:
-        """As `Samples.labels`."""
+        """Return the class of each sample in the subset, or None if there are no classes."""
         labels = self._base.labels()
         return None if labels is None else labels[self._chosen]
 
 
 class StoredSubset(Subset):
-    """Of samples that travel to a GPU as they are stored; a `StoredSamples` too."""
+    """A subset of a `StoredSamples` dataset, which is copied to the GPU in compact form."""
 
-    def __init__(self, base: StoredSamples, chosen: np.ndarray) -> None:
-        super().__init__(base, chosen)
+    def __init__(self, base: StoredSamples, rows: np.ndarray) -> None:
+        super().__init__(base, rows)
         self._stored = base
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        """As `StoredSamples.stored`."""
+        """Return (inputs, targets) with the inputs in their compact stored dtype."""
         return self._stored.stored(self._chosen[indices], epoch)
 
     def expand(self, inputs: Tensor) -> Tensor:
-        """As `StoredSamples.expand`."""
+        """Convert compact stored inputs to model inputs, on their current device."""
         return self._stored.expand(inputs)
 
 
 def reserve(samples: Samples, count: int, seed: int) -> tuple[Subset, Subset]:
-    """Local, equal on all ranks. `count` samples chosen at random, behind the rest.
+    """Split off `count` random samples and return (remaining samples, probe set).
+
+    The split is identical on all ranks. Local.
 
     Raises:
-        ConfigError: there would be nothing left to train on.
+        ConfigError: No sample would remain for training.
     """
     if count >= len(samples):
         raise ConfigError(
             f"sync.probe_samples = {count} takes all {len(samples)} training samples; keep some"
         )
-    aside = generator(Purpose.PROBE, seed).permutation(len(samples))[:count]
+    picked = generator(Purpose.PROBE, seed).permutation(len(samples))[:count]
     rest = np.ones(len(samples), bool)
-    rest[aside] = False
-    kept, probe = np.flatnonzero(rest), np.sort(aside)
+    rest[picked] = False
+    train, probe = np.flatnonzero(rest), np.sort(picked)
     if isinstance(samples, StoredSamples):
-        return StoredSubset(samples, kept), StoredSubset(samples, probe)
-    return Subset(samples, kept), Subset(samples, probe)
+        return StoredSubset(samples, train), StoredSubset(samples, probe)
+    return Subset(samples, train), Subset(samples, probe)

@@ -1,4 +1,4 @@
-"""Which files a [data] table needs, and whether they exist. Loads no torch and reads no data."""
+"""Lists the files that a [data] section needs and checks that they exist, without torch."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _SPLITS = {"train": "training", "test": "held-out"}
 
 
 class _Needed(NamedTuple):
-    """A file or folder: what messages call it, and the paths that it may have."""
+    """A required data file or folder: its name in messages and its candidate paths."""
 
     description: str
     paths: list[str]
 
 
 def files_of(source: Source) -> dict[str, Path]:
-    """Return the file or folder that each key names. Local.
+    """Return the path of each data file or folder, by the config key that names it. Local.
 
     Raises:
         DataError: one is missing.
@@ -53,25 +53,25 @@ def files_of(source: Source) -> dict[str, Path]:
 
 
 def missing_data(source: Source, environment: Mapping[str, str]) -> str | None:
-    """Say which files are missing and how to get them, as `Source.missing`. Local."""
+    """Return a message on the missing data files and how to get them, or None. Local."""
     root = Root.of(source.root, environment)
-    missing = {key: each for key, each in _needed(source).items() if not root.first(each.paths)}
+    missing = {key: file for key, file in _needed(source).items() if not root.first(file.paths)}
     if not missing:
         return None
     key, needed = next(iter(missing.items()))
-    names = ", ".join(each.paths[0] for each in missing.values())
+    names = ", ".join(file.paths[0] for file in missing.values())
     relative = not os.path.isabs(os.path.expanduser(needed.paths[0]))
     folders = f" in {' or '.join(map(str, root.folders))}" if relative else ""
     return f"data not found{folders}: {names}. {root.remedy(needed.paths, key)}"
 
 
 def data_set_of(source: Source) -> str | None:
-    """Return the name under which `hpctrain data` knows these data, if it does. Local."""
+    """Return the dataset's name for `hpctrain data`, or None if it is not an example. Local."""
     return data_set_with([path for needed in _needed(source).values() for path in needed.paths])
 
 
 def _needed(source: Source) -> dict[str, _Needed]:
-    """List the files of a source by the key that names each."""
+    """Return the files that a dataset configuration needs, by the key that names each."""
     if isinstance(source, Idx):
         keys = [f"{split}_{part}" for split in _SPLITS for part in ("images", "labels")]
         return {
@@ -107,15 +107,15 @@ def _needed(source: Source) -> dict[str, _Needed]:
 
 
 def _given(source: Source, *keys: str) -> dict[str, str]:
-    """Return the values of these keys, without the optional ones that are empty."""
+    """Return the values of the given config keys, omitting optional ones that are empty."""
     optional = {key for key in keys if type(source).model_fields[key].default == ""}
     return {key: name for key in keys if (name := getattr(source, key)) or key not in optional}
 
 
 def _idx_paths(folder: str, name: str) -> list[str]:
-    """Include where torchvision puts the files, and the name with a dot that others give them."""
+    """Return an IDX file's candidate paths, including torchvision's raw/ and ".idx" names."""
     names = [name, name.replace("-idx", ".idx")]
-    places = [Path(folder) / below / each for below in ("", "raw") for each in names]
+    places = [Path(folder) / below / variant for below in ("", "raw") for variant in names]
     return list(dict.fromkeys(file for place in places for file in with_endings(str(place))))
 
 

@@ -1,4 +1,4 @@
-"""Which samples the next step takes: a pure function of (seed, epoch) and a cursor.
+"""The distributed batch sampler: each step's samples as a function of (seed, epoch, cursor).
 
     iid:     permutation_e = shuffle of 0..n-1 by PCG64(seed, epoch e)
              step: the next batch_global entries; rank r takes [B·r//P, B·(r+1)//P) of them
@@ -14,7 +14,7 @@ two. Steps in which that holds anyway are what they are without it; in the other
 
     iid:     a last batch of one takes another from the batch before it, or joins a batch of two;
              fewer ranks share a batch of less than two for each
-    shards:  a rank takes the last two of its part together, and a step goes on until no rank has
+    shards:  a rank takes the last two of its part together, and a step grows until no rank has
              a single sample
 """
 
@@ -36,52 +36,54 @@ from hpctrain.state import Counter, Placed, State
 
 @dataclass(frozen=True)
 class Position:
-    """A place in the order; equal on all ranks."""
+    """The sampler's epoch and its cursor within that epoch; identical on all ranks."""
 
     epoch: int = 0
     cursor: int = 0
-    """Positions passed in this epoch; under iid, samples taken."""
+    """Positions passed in this epoch; under iid, the number of samples consumed."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """One step's piece of the order; equal on all ranks."""
+    """The range of sampler positions that one training step consumes; identical on all ranks."""
 
     start: Position
     stop: int
     batch_global: int
-    """True number of samples over all ranks."""
+    """Actual number of samples over all ranks."""
     after: Position
     starts_epoch: bool
 
 
 @dataclass(frozen=True)
 class Slice:
-    """One rank's share of a step."""
+    """One rank's sample indices for a training step, with the step's batch sizes."""
 
     epoch: int
     indices: np.ndarray
-    """Sample numbers of this rank; may be empty."""
+    """This rank's sample indices; may be empty."""
     batch_global: int
-    """True number of samples over all ranks."""
+    """Actual number of samples over all ranks."""
     batch_replica: int
-    """The same over the ranks of this rank's replica."""
+    """Number of samples over the ranks of this rank's replica."""
     starts_epoch: bool
 
 
 class SampleOrder:
-    """The global order and where it stands. Every method is local; all ranks must ask alike.
+    """A resumable sampler that shuffles each epoch and divides each global batch among ranks.
+
+    No method communicates, but all ranks must make the same calls. Local.
 
     Args:
-        n_samples: of the training set.
-        seed: of the run.
-        rank, size: this rank and the number of ranks.
-        shards: each rank's own sample numbers (see `partition`), every sample in exactly one;
-            None = iid.
-        replica: the ranks whose gradients are summed with this rank's; None = all.
+        n_samples: The size of the training set.
+        seed: The run's seed.
+        rank, size: This rank and the world size.
+        shards: Each rank's sample indices (see `partition.py`), with every sample in exactly one
+            shard; None = iid.
+        replica: The ranks whose gradients are all-reduced with this rank's; None = all.
 
     Raises:
-        ConfigError: there are no samples, or not one shard per rank.
+        ConfigError: There are no samples, or not one shard per rank.
     """
 
     def __init__(
@@ -100,14 +102,17 @@ class SampleOrder:
         self.n_samples = n_samples
         self.position = Position()
         self.own_pace = False
-        """Whether ranks stand at different places; a checkpoint then holds each rank's. Others in
-        number all go on where rank 0 stood."""
+        """True if ranks advance independently; a checkpoint then holds each rank's position. After
+        a change of world size, all ranks resume from rank 0's.
+        """
         self.least_left = 0
-        """Under iid a step leaves so many samples to the last one of an epoch or of the run, where
-        that would have fewer."""
+        """Under iid, the minimum size of the last batch of an epoch or of the run; the step before
+        it shrinks to leave that many samples.
+        """
         self.never_single = False
-        """Whether no rank may get a single sample in a step. A run of `samples_left` then takes a
-        few more where its end would leave one."""
+        """True if no rank may get exactly one sample in a step. A run limited by `samples_left`
+        then takes a few more samples if it would end with a single one.
+        """
         self._seed, self._rank, self._size = seed, rank, size
         self._replica = range(size) if replica is None else replica
         self._counts_P: np.ndarray | None = None
@@ -125,11 +130,11 @@ class SampleOrder:
 
     @property
     def samples_seen(self) -> int:
-        """Samples taken since the start, over all ranks and epochs."""
+        """Number of samples consumed since the start, over all ranks and epochs."""
         return self.position.epoch * self.n_samples + self._taken(self.position.cursor)
 
     def next(self, batch_global: int, samples_left: int | None = None) -> Slice:
-        """This rank's share of the next step; moves on.
+        """Return this rank's sample indices for the next step, and advance the sampler.
 
         Args:
             batch_global: Samples to take over all ranks; fewer come at the end of an epoch.
@@ -139,23 +144,23 @@ class SampleOrder:
             ConfigError: batch_global or samples_left is below 1.
         """
         step = self.plan(self.position, batch_global, samples_left)
-        mine = self.slice(step)
+        indices = self.slice(step)
         self.position = step.after
-        return mine
+        return indices
 
     def plan(self, at: Position, batch_global: int, samples_left: int | None = None) -> Step:
-        """The step that starts at `at`: arithmetic only, does not move on.
+        """Compute the range of the step that starts at position `at`, without advancing.
 
         Raises:
-            ConfigError: as `next`.
+            ConfigError: batch_global or samples_left is below 1.
         """
         if batch_global < 1 or (samples_left is not None and samples_left < 1):
             raise ConfigError(
                 f"a step takes at least one sample; got batch_global = {batch_global}, "
                 f"samples left = {samples_left}"
             )
-        cut = self._cut if self._counts_P is None else self._cut_shards
-        start, stop = cut(at.cursor, batch_global, samples_left)
+        bounds = self._cut if self._counts_P is None else self._cut_shards
+        start, stop = bounds(at.cursor, batch_global, samples_left)
         before = self._taken(start)
         ends = self._taken(stop) == self.n_samples
         return Step(
@@ -167,7 +172,7 @@ class SampleOrder:
         )
 
     def _cut(self, start: int, batch_global: int, samples_left: int | None) -> tuple[int, int]:
-        """Where a step that begins at `start` really begins, and ends, under iid."""
+        """Return the (start, stop) cursors of the next global batch under iid sampling."""
         last = min(self._end, start + (samples_left or self._end))
         stop = min(start + max(batch_global, 1 + self.never_single), last)
         if 0 < last - stop < self.least_left <= (last - start) / 2:
@@ -178,32 +183,32 @@ class SampleOrder:
             stop += -1 if stop - start > 2 else 1
         if stop - start == 1 and stop < self._end:
             stop += 1
-        elif stop - start == 1:  # a run that ended one sample before its epoch goes on
+        elif stop - start == 1:  # resumed one sample before the end of the epoch
             start = max(start - 1, 0)
         return start, stop
 
     def _cut_shards(
         self, start: int, batch_global: int, samples_left: int | None
     ) -> tuple[int, int]:
-        """The same under shards."""
+        """Return the (start, stop) cursors of the next global batch with per-rank shards."""
         stop = min(start + batch_global, self._end)
         while self._taken(stop) == self._taken(start):  # only ranks that have used up their shards
             start, stop = stop, min(stop + batch_global, self._end)
         before = self._taken(start)
         if samples_left is not None and self._taken(stop) - before > samples_left:
-            places = range(start, stop + 1)
-            stop = places[bisect_right(places, before + samples_left, key=self._taken) - 1]
+            cursors = range(start, stop + 1)
+            stop = cursors[bisect_right(cursors, before + samples_left, key=self._taken) - 1]
         if self.never_single:
             while stop < self._end and (stop == start or self._is_single(start, stop)):
                 stop += 1
         return start, stop
 
     def _is_single(self, start: int, stop: int) -> bool:
-        """Whether a rank takes one sample of its shard between these places."""
+        """Return True if some rank would take exactly one sample between these cursors."""
         return 1 in self._passed_P(stop) - self._passed_P(start)
 
     def slice(self, step: Step) -> Slice:
-        """This rank's share of `step`. May be called by one background thread."""
+        """Return this rank's sample indices for `step`. One background thread may call it."""
         epoch, start, stop = step.start.epoch, step.start.cursor, step.stop
         shuffled = self._shuffle(epoch)
         if self._counts_P is None:
@@ -224,24 +229,27 @@ class SampleOrder:
         )
 
     def samples_in(self, steps: int, batch_global: int) -> int:
-        """How many samples the next so many steps take: fewer where an epoch or a shard ends."""
-        at = self.position.cursor
+        """Return the number of samples, over all ranks, that the next `steps` steps will use.
+
+        Batches are short at the end of an epoch or of a shard.
+        """
+        cursor = self.position.cursor
         if self.never_single:
             first = list(self._sizes(self.position, batch_global))
             if steps <= len(first):
                 return sum(first[:steps])
-            each = list(self._sizes(Position(), batch_global))
-            epochs, more = divmod(steps - len(first), len(each))
-            return sum(first) + epochs * self.n_samples + sum(each[:more])
-        to_end = -(-(self._end - at) // batch_global)
+            per_epoch = list(self._sizes(Position(), batch_global))
+            epochs, rest = divmod(steps - len(first), len(per_epoch))
+            return sum(first) + epochs * self.n_samples + sum(per_epoch[:rest])
+        to_end = -(-(self._end - cursor) // batch_global)
         if steps < to_end:
-            return self._taken(at + steps * batch_global) - self._taken(at)
-        epochs, more = divmod(steps - to_end, -(-self._end // batch_global))
-        whole = (epochs + 1) * self.n_samples
-        return whole - self._taken(at) + self._taken(more * batch_global)
+            return self._taken(cursor + steps * batch_global) - self._taken(cursor)
+        epochs, rest = divmod(steps - to_end, -(-self._end // batch_global))
+        total = (epochs + 1) * self.n_samples
+        return total - self._taken(cursor) + self._taken(rest * batch_global)
 
     def _sizes(self, at: Position, batch_global: int) -> Iterator[int]:
-        """What steps take to the end of the epoch."""
+        """Yield the global batch size of each step from position `at` to the epoch's end."""
         epoch = at.epoch
         while at.epoch == epoch:
             step = self.plan(at, batch_global)
@@ -249,10 +257,10 @@ class SampleOrder:
             at = step.after
 
     def require_company(self, batch_global: int) -> None:
-        """Check that such steps need no rank to take a single sample, with `never_single`. Local.
+        """Check that no rank gets exactly one sample per step, if `never_single` is set. Local.
 
         Raises:
-            ConfigError: they do, with what to change.
+            ConfigError: A rank would; the message says what to change.
         """
         why = "leaves a rank a single sample, and batch normalisation cannot normalise that"
         if not self.never_single:
@@ -275,7 +283,7 @@ class SampleOrder:
             )
 
     def state(self) -> State:
-        """Where the order stands. Local."""
+        """Return the sampler's position and identity for a checkpoint. Local."""
         epoch, cursor = self.position.epoch, self.position.cursor
         counters = {"epoch": epoch, "cursor": cursor, **self._identity()}
         if not self.own_pace:
@@ -283,20 +291,21 @@ class SampleOrder:
         return State({"own": Placed(torch.tensor([epoch, cursor]), "per_rank", "reset")}, counters)
 
     def load_state(self, state: State) -> None:
-        """Go to where another run's order stood. Local. iid orders fit any number of ranks.
+        """Restore the position from a checkpoint; under iid, at any world size. Local.
 
         Raises:
-            ConfigError: it was an order of other samples, of another seed or of other shards.
+            ConfigError: The checkpoint has another dataset size, seed or partition.
         """
-        given = state.counters
-        for name, mine in self._identity().items():
-            if given[name] != mine:
-                raise ConfigError(_mismatch(name, given[name], mine))
-        self.position = Position(int(given["epoch"] or 0), int(given["cursor"] or 0))
+        saved = state.counters
+        for name, current in self._identity().items():
+            if saved[name] != current:
+                raise ConfigError(_mismatch(name, saved[name], current))
+        self.position = Position(int(saved["epoch"] or 0), int(saved["cursor"] or 0))
         if "own" in state.tensors:
             self.position = Position(*state.tensors["own"].tensor.tolist())
 
     def _identity(self) -> dict[str, Counter]:
+        """Return the values that must match between a checkpoint and the resumed run."""
         sharded = self._counts_P is not None
         return {
             "n_samples": self.n_samples,
@@ -306,11 +315,11 @@ class SampleOrder:
         }
 
     def _taken(self, cursor: int) -> int:
-        """Samples taken over all ranks when `cursor` positions of an epoch have passed."""
+        """Return the number of samples that all ranks have consumed in an epoch up to `cursor`."""
         return cursor if self._counts_P is None else int(self._passed_P(cursor).sum())
 
     def _passed_P(self, cursor: int | np.ndarray) -> np.ndarray:
-        """How many samples of its shard each rank has taken by then."""
+        """Return, per rank, the number of samples consumed from its shard up to `cursor`."""
         turns_P = (cursor + self._size - 1 - np.arange(self._size)) // self._size
         assert self._counts_P is not None
         passed_P: np.ndarray = np.minimum(turns_P, self._counts_P)
@@ -320,8 +329,9 @@ class SampleOrder:
         return passed_P
 
     def _shuffle(self, epoch: int) -> np.ndarray:
+        """Return the epoch's shuffled sample indices; only the latest epoch is cached."""
         if self._shuffled is None or self._shuffled[0] != epoch:
-            self._shuffled = None  # never two of them: an epoch's order can be large
+            self._shuffled = None  # free the old permutation first: it can be large
             if self._counts_P is None:
                 narrow = self.n_samples <= 2**32
                 entries = np.arange(self.n_samples, dtype=np.uint32 if narrow else np.int64)
@@ -334,43 +344,44 @@ class SampleOrder:
 
 
 def held_out_parts(
-    n_samples: int, rank: int, size: int, most: int, *, never_single: bool
+    n_samples: int, rank: int, size: int, batch: int, *, never_single: bool
 ) -> list[np.ndarray]:
-    """Sample numbers of the batches in which a rank measures its part of a held-out set. Local.
+    """Return the sample indices of each validation batch that this rank evaluates. Local.
 
     Args:
-        n_samples: Of the set.
-        rank: This one.
-        size: How many ranks measure it.
-        most: Samples in a batch; one more where `never_single` asks for that.
-        never_single: Whether no batch may be a single sample.
+        n_samples: The size of the validation set.
+        rank: This rank.
+        size: The number of ranks that evaluate.
+        batch: The maximum batch size; exceeded by one if `never_single` requires it.
+        never_single: Avoid batches of exactly one sample.
     """
     if never_single:
-        most, size = max(most, 2), max(1, min(size, n_samples // 2))
+        batch, size = max(batch, 2), max(1, min(size, n_samples // 2))
     start, stop = (n_samples * min(r, size) // size for r in (rank, rank + 1))
-    cuts = [*range(start, stop, most), stop]
+    cuts = [*range(start, stop, batch), stop]
     if never_single and len(cuts) > 2 and stop - cuts[-2] == 1:
         del cuts[-2]
     return [np.arange(*cut) for cut in pairwise(cuts)]
 
 
-def _mismatch(name: str, given: Counter, mine: Counter) -> str:
+def _mismatch(name: str, saved: Counter, now: Counter) -> str:
+    """Return the error message for a sampler setting that differs from the checkpoint's."""
     if name == "n_samples":
         return (
-            f"the checkpoint was made with a training set of {given} samples and this one has "
-            f"{mine}; continue with the same data, data.limit_train, data.test_fraction and score "
+            f"the checkpoint was made with a training set of {saved} samples and this one has "
+            f"{now}; continue with the same data, data.limit_train, data.test_fraction and score "
             "of the [[sync]] rules, or start a new run. For a file that is lost, a copy of another "
             "one under its name will do"
         )
     if name == "seed":
         return (
-            f"the checkpoint's sample order has seed {given}, this run has seed = {mine}; continue "
+            f"the checkpoint's sample order has seed {saved}, this run has seed = {now}; continue "
             "with the same seed, or start a new run"
         )
-    if name == "shards" and given and mine:
+    if name == "shards" and saved and now:
         return (
-            f"the checkpoint has {given} fixed shards, one per rank, and this run {mine} ranks; "
-            f'continue with {given} ranks, or start a new run (data.partition = "iid" fits any '
+            f"the checkpoint has {saved} fixed shards, one per rank, and this run {now} ranks; "
+            f'continue with {saved} ranks, or start a new run (data.partition = "iid" fits any '
             "number of ranks)"
         )
     return (

@@ -1,9 +1,9 @@
-"""One copy of a data set per node: the first rank of the node fills it, the others map it.
+"""Loads one copy of a dataset per node into shared memory, which all local ranks map.
 
-Two phases, so that no rank ever holds a private second copy: a survey says how large the arrays
-are, then the memory is made, then it is filled in place.
+The node's first rank determines the array shapes, then the memory is allocated, then that rank
+fills it in place. No rank ever holds a second, private copy.
 
-Ranks cut one order of samples, so all nodes must have loaded the same ones.
+All ranks index into one global sample order, so all nodes must load the same samples.
 """
 
 from __future__ import annotations
@@ -25,21 +25,23 @@ from hpctrain.units import size_text
 
 
 def require_equal_counts(data: DataSets, comm: Communicator) -> None:
-    """Collective. Compare how many samples and classes there are: copies on local disks may differ.
+    """Check that all ranks have the same numbers of samples and classes. Collective.
+
+    Copies on node-local disks may differ.
 
     Raises:
-        DataError: on all ranks alike; names a node with each of the numbers.
+        DataError: On all ranks; names one node for each distinct count.
     """
-    own = f"{len(data.train):,} training and {len(data.test):,} held-out samples"
+    local = f"{len(data.train):,} training and {len(data.test):,} held-out samples"
     if data.spec.task == "classification":
-        own += f" of {data.spec.n_outputs:,} classes"
-    found: dict[str, str] = {}
-    for what, host in comm.allgather_json([own, socket.gethostname()]):
-        found.setdefault(what, host)
-    if len(found) > 1:
-        told = "; ".join(f"{what} on {host}" for what, host in found.items())
+        local += f" of {data.spec.n_outputs:,} classes"
+    hosts: dict[str, str] = {}
+    for counts, host in comm.allgather_json([local, socket.gethostname()]):
+        hosts.setdefault(counts, host)
+    if len(hosts) > 1:
+        text = "; ".join(f"{counts} on {host}" for counts, host in hosts.items())
         raise DataError(
-            f"nodes hold different data: {told}. Make their copies equal, or let data.stage make "
+            f"nodes hold different data: {text}. Make their copies equal, or let data.stage make "
             "them"
         )
 
@@ -53,18 +55,18 @@ Fill = Callable[[dict[str, np.ndarray]], dict[str, Any]]
 
 @dataclass(frozen=True)
 class Survey:
-    """What is to be loaded."""
+    """The shapes of a dataset's arrays, with a function that fills them once allocated."""
 
     arrays: Shapes
     fill: Fill
-    """Writes every array in place and returns further facts, known only now."""
+    """Writes every array in place, and returns metadata that is only known afterwards."""
     facts: dict[str, Any] = field(default_factory=dict)
-    """Small values for all ranks; what JSON can hold."""
+    """Small JSON-serializable values to broadcast to the node's ranks."""
 
 
 @dataclass(frozen=True)
 class NodeCopy:
-    """What every rank of the node holds afterwards; the arrays are read-only."""
+    """A dataset's read-only arrays in node-shared memory, with their metadata."""
 
     arrays: dict[str, np.ndarray]
     facts: dict[str, Any]
@@ -72,9 +74,10 @@ class NodeCopy:
 
 
 def free_memory(root: Path = Path("/")) -> int | None:
-    """Bytes that programs of this job can still get; None where the node does not say. Local.
+    """Return the bytes of host memory still available to this job, or None if unknown. Local.
 
-    The least of what the node has, and of what each cgroup around this process leaves (--mem).
+    This is the minimum of the node's available memory and the headroom of each enclosing cgroup,
+    such as the one of SLURM's --mem.
     """
     try:
         lines = (root / "proc/meminfo").read_text().splitlines()
@@ -85,52 +88,53 @@ def free_memory(root: Path = Path("/")) -> int | None:
 
 
 def _left_by_cgroups(root: Path) -> Iterator[int]:
-    """Of version 1 or 2. Files that the kernel keeps in memory make room when it is needed."""
+    """Yield the headroom of each enclosing memory cgroup (v1 or v2); page cache counts as free."""
     try:
         rows = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
         return
     for row in rows:
-        _, kind, place = row.split(":", 2)
+        _, kind, path = row.split(":", 2)
         if kind not in ("", "memory"):
             continue
         top = root / "sys/fs/cgroup" / kind
-        most, used, cached, shared = (
+        maximum, used, cached, shared = (
             ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_cache", "total_shmem")
             if kind
             else ("memory.max", "memory.current", "file", "shmem")
         )
-        own = top / place.strip("/")
-        for folder in (own, *own.parents[: len(own.parts) - len(top.parts)]):
+        cgroup = top / path.strip("/")
+        for folder in (cgroup, *cgroup.parents[: len(cgroup.parts) - len(top.parts)]):
             try:
                 pairs = (line.split() for line in (folder / "memory.stat").read_text().splitlines())
-                kept = {name: int(value) for name, value in pairs}
-                limit, taken = ((folder / name).read_text() for name in (most, used))
-                yield int(limit) - int(taken) + kept[cached] - kept[shared]
+                stats = {name: int(value) for name, value in pairs}
+                limit, usage = ((folder / name).read_text() for name in (maximum, used))
+                yield int(limit) - int(usage) + stats[cached] - stats[shared]
             except (OSError, ValueError, KeyError):
-                continue  # no limit ("max"), or not to be seen from inside a container
+                continue  # no limit ("max"), or not visible from inside a container
 
 
-def load_once(node: Communicator, survey: Callable[[], Survey]) -> NodeCopy:
-    """Collective over the node. Survey, allocate and fill on its rank 0; map on the others.
+def load_once(node: Communicator, make_plan: Callable[[], Survey]) -> NodeCopy:
+    """Load a dataset into shared memory on the node's rank 0 and map it on the other ranks.
 
-    A node of one rank uses ordinary memory. An error of rank 0 is raised on all ranks.
+    A node with one rank uses ordinary memory. An error on rank 0 is raised on all ranks. Collective
+    over the node.
 
     Raises:
-        DataError: as `survey` and its `fill`; or this node has not enough memory.
-        BackendError: no room for the shared memory.
+        DataError: `make_plan` or its `fill` raised it, or the node has too little memory.
+        BackendError: The shared memory cannot be allocated.
     """
     plans: list[Survey] = []
 
-    def look() -> dict[str, Any]:
-        plan = survey()
+    def plan_and_describe() -> dict[str, Any]:
+        plan = make_plan()
         plans.append(plan)
         _require_room(_layout(plan.arrays)[1])
         shapes = {name: [list(s), np.dtype(d).str] for name, (s, d) in plan.arrays.items()}
         return {"arrays": shapes, "facts": plan.facts}
 
-    seen = agree(node, look)
-    layout, nbytes = _layout({name: (tuple(s), d) for name, (s, d) in seen["arrays"].items()})
+    header = agree(node, plan_and_describe)
+    layout, nbytes = _layout({name: (tuple(s), d) for name, (s, d) in header["arrays"].items()})
     windows: list[SharedWindow] = []
     if node.size > 1 and nbytes:
         windows.append(node.window(nbytes if node.rank == 0 else 0))
@@ -142,8 +146,8 @@ def load_once(node: Communicator, survey: Callable[[], Survey]) -> NodeCopy:
         for name, (start, size, shape, dtype) in layout.items()
     }
     try:
-        later = agree(node, lambda: plans[0].fill(arrays))
-    except Exception:  # all ranks come here, or none
+        metadata = agree(node, lambda: plans[0].fill(arrays))
+    except Exception:  # raised on all ranks or on none, so closing is collective
         for window in windows:
             window.close()
         raise
@@ -151,22 +155,22 @@ def load_once(node: Communicator, survey: Callable[[], Survey]) -> NodeCopy:
         window.fence()
     for array in arrays.values():
         array.flags.writeable = False
-    return NodeCopy(arrays, {**seen["facts"], **later}, windows)
+    return NodeCopy(arrays, {**header["facts"], **metadata}, windows)
 
 
 def agree(node: Communicator, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Collective over the node. The result of rank 0's `work()`, on every rank.
+    """Run `work` on the node's rank 0 and broadcast its result. Collective over the node.
 
     Raises:
-        HpctrainError: what `work` raised, on every rank, before any of them goes on to wait for
-            another; for an exception of another kind, that one on rank 0 and its text elsewhere.
+        HpctrainError: Raised by `work`; it is re-raised on every rank, so that none waits for
+            another. Any other exception is re-raised on rank 0 and reported as text elsewhere.
     """
     outcome: dict[str, Any] = {}
     failure: Exception | None = None
     if node.rank == 0:
         try:
             outcome = {"result": work()}
-        except Exception as error:  # noqa: BLE001 - the other ranks must hear of any failure
+        except Exception as error:  # noqa: BLE001 - the other ranks must learn of any failure
             failure = error
             outcome = {"error": type(error).__name__, "message": str(error)}
     outcome = node.broadcast_json(outcome)
@@ -196,10 +200,10 @@ def _require_room(nbytes: int) -> None:
 def _layout(
     shapes: Shapes,
 ) -> tuple[dict[str, tuple[int, int, tuple[int, ...], np.dtype[Any]]], int]:
-    """Array name -> (start byte, bytes, shape, dtype), and the bytes of all."""
+    """Return each array's (offset, bytes, shape, dtype) in one aligned buffer, and its size."""
     layout, end = {}, 0
-    for name, (shape, given) in shapes.items():
-        dtype = np.dtype(given)
+    for name, (shape, dtype_like) in shapes.items():
+        dtype = np.dtype(dtype_like)
         size = math.prod(shape) * dtype.itemsize
         layout[name] = (end, size, shape, dtype)
         end += -(-size // _ALIGNMENT_BYTES) * _ALIGNMENT_BYTES

@@ -1,15 +1,14 @@
-"""What all ranks of a loop of one's own draw alike, while its other draws differ between them.
+"""RNGs that stay identical on all ranks of a custom training loop, for shuffles and weight init.
 
-A loop draws two kinds of numbers from the same global generators. Dropout, noise and diffusion
-steps have to differ between ranks, as they do between the samples of one process. An order of the
-data has to be equal, since each rank takes its part of it: `torch.randperm(n)[rank::size]`. So have
-the parameters of layers that are made on the way. Neither the generator nor the place in the
-program tells them apart, only the function does. Therefore, as long as `HERE` has generators that
-are equal on all ranks, functions that shuffle or split draw from these, and so do those of
-`torch.nn.init`.
+A training loop uses the global RNGs for two purposes. Dropout, noise and diffusion timesteps must
+differ between ranks, as they do between the samples of one process. A shuffle of the data must be
+identical, because each rank takes a slice of it: `torch.randperm(n)[rank::size]`. So must the
+initial weights of layers created during training. Only the function called distinguishes the two,
+not the generator or the call site. Therefore, while `ACTIVE_RNG` holds a `SharedRng`, functions
+that shuffle or split, and those of `torch.nn.init`, use it instead of the global RNGs.
 
-Inside a model a permutation is noise as well, such as a random mask; a checkpointed part of a model
-that is computed again in the backward pass finds it as it was.
+Inside a model's forward pass a permutation counts as noise, such as a random mask, and uses the
+global RNG. Activation checkpointing then reproduces it in the backward pass.
 """
 
 from __future__ import annotations
@@ -33,29 +32,26 @@ from torch.utils.data import RandomSampler, WeightedRandomSampler
 from hpctrain import torch_compat
 
 _MASK = 2**24 - 1
-"""Sums of squares of so large numbers, over all ranks, are exact."""
+"""Limits checksums to 24 bits, so that their squares sum exactly over all ranks."""
 _FIRST_NAMES = ("n", "tensor", "x", "population")
 
 
 class Generators:
-    """One generator each for torch on the host, Python and NumPy."""
+    """A torch CPU generator, a Python RNG and a NumPy RNG, saved and seeded together."""
 
     def __init__(
-        self,
-        torch_: torch.Generator,
-        python: random.Random,
-        numpy: np.random.RandomState,
+        self, torch_: torch.Generator, python: random.Random, numpy: np.random.RandomState
     ) -> None:
         self.torch, self.python, self.numpy = torch_, python, numpy
 
     def state(self) -> dict[str, Tensor]:
-        """Of all three, as numbers."""
-        version, words, gauss = self.python.getstate()
+        """Return the states of the torch, Python and NumPy RNGs as tensors."""
+        version, mt_state, gauss = self.python.getstate()
         assert version == 3
         legacy: Any = self.numpy.get_state(legacy=True)
         return {
             "torch": self.torch.get_state(),
-            "python": torch.tensor(words, dtype=torch.int64, device="cpu"),
+            "python": torch.tensor(mt_state, dtype=torch.int64, device="cpu"),
             "python_gauss": torch.tensor(
                 [0.0 if gauss is None else 1.0, gauss or 0.0], dtype=torch.float64, device="cpu"
             ),
@@ -66,17 +62,17 @@ class Generators:
         }
 
     def load(self, tensors: Mapping[str, Tensor]) -> None:
-        """Take a state back."""
+        """Restore the torch, Python and NumPy RNGs from tensors returned by `state`."""
         self.torch.set_state(tensors["torch"])
         has_gauss, gauss = tensors["python_gauss"].tolist()
-        words = tuple(int(word) for word in tensors["python"].tolist())
-        self.python.setstate((3, words, gauss if has_gauss else None))
+        mt_state = tuple(int(word) for word in tensors["python"].tolist())
+        self.python.setstate((3, mt_state, gauss if has_gauss else None))
         position, has_gauss, gauss = tensors["numpy_rest"].tolist()
         keys = tensors["numpy"].numpy().astype(np.uint32)
         self.numpy.set_state(("MT19937", keys, int(position), int(has_gauss), gauss))
 
     def seed(self, bits: int) -> None:
-        """Begin afresh."""
+        """Seed the torch, Python and NumPy RNGs with the same value."""
         self.torch.manual_seed(bits)
         self.python.seed(bits)
         self.numpy.seed(bits % 2**32)
@@ -87,47 +83,50 @@ GLOBAL = Generators(
     random.getstate.__self__,  # type: ignore[attr-defined] # they are its methods
     np.random.get_state.__self__,  # type: ignore[attr-defined] # noqa: NPY002
 )
-"""Those behind the functions of torch, `random` and `numpy.random`."""
+"""The global RNGs behind the functions of torch, `random` and `numpy.random`."""
 
 
 class EqualGenerators(Generators):
-    """Generators that are equal on all ranks, and become so again where a rank used them alone."""
+    """RNGs that are identical on all ranks, and are reseeded if one rank's use diverges."""
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         super().__init__(torch.Generator(), random.Random(), np.random.RandomState())  # noqa: NPY002
         self.load(tensors)
         self._place = 0
-        """Follows from the sizes of all that was drawn: equal where the generators are."""
+        """Running hash of the sizes of all uses; equal on ranks whose RNG states are equal."""
         self._most = 0
-        """The most things that were ever put in an order: the data."""
+        """Length of the longest shuffle so far, which is assumed to be the dataset's."""
         self._order = 0, 0
-        """Of so many since the ranks met: (their number, the place before); 0 where none was."""
+        """(length, prior checksum) of the last dataset shuffle since the last check, or zeros."""
 
     def note(self, size: int, *, order: bool) -> None:
-        """Before a draw; `order`: the ranks may divide the data by it."""
+        """Add the next use of the RNGs to the checksum; `order` marks a possible shuffle."""
         if order and size >= self._most:
             self._most = size
             self._order = size & _MASK, self._place
         self._place = hash((self._place, size)) & _MASK
 
     def told(self) -> list[int]:
-        """What the ranks add up when they meet, for `heard`."""
-        return [told for number in (self._place, *self._order) for told in (number, number**2)]
+        """Return this rank's RNG checksums and their squares, to be summed over all ranks."""
+        return [term for number in (self._place, *self._order) for term in (number, number**2)]
 
     def heard(self, sums: list[int], ranks: int) -> bool:
-        """Whether the ranks have the same order of the data; what is drawn next is the same."""
-        place, things, before = (
+        """Return True if all ranks shuffled the data identically, given all-reduced checksums.
+
+        If the RNG states have diverged, reseed them to a common value.
+        """
+        same_state, same_length, same_prior = (
             ranks * squares == total**2
             for total, squares in zip(sums[::2], sums[1::2], strict=True)
         )
-        if not place:
+        if not same_state:
             self.seed(sums[0])
             self._place = sums[0] & _MASK
         self._order = 0, 0
-        return before or not things
+        return same_prior or not same_length
 
     def on(self, device: torch.device) -> torch.Generator:
-        """What draws there."""
+        """Return a torch generator for `device` that is identical on all ranks."""
         if device.type == "cpu":
             return self.torch
         bits = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=self.torch)
@@ -139,29 +138,30 @@ class _Here(threading.local):
 
 
 HERE = _Here()
-"""`equal`: what this thread shuffles with; None: the global generators."""
+"""Holds the calling thread's `SharedRng`; if that is None, shuffles use the global RNGs."""
 
 
 @functools.cache
 def install() -> None:
-    """Let functions that shuffle look at `HERE`, in this process from now on.
+    """Patch the process's shuffle, weight-init and seed functions to use the active `SharedRng`.
 
-    `torch.randperm` and with it `random_split`, `random.shuffle` and `random.sample` of everything,
-    `shuffle` and `permutation` of `numpy.random`, and the order of a `DataLoader`; each under
-    whatever name a module has imported it. Who seeds the global generators seeds these too.
+    This covers `torch.randperm` (and so `random_split`), `torch.nn.init`, `random.shuffle`,
+    `random.sample` of a whole population, `shuffle` and `permutation` of `numpy.random`, and the
+    random samplers of a `DataLoader`, under whatever name a module has imported them. Seeding a
+    global RNG also seeds the shared one.
     """
     fills = [fill for name, fill in vars(nn.init).items() if name.endswith("_") and name[0] != "_"]
     fills = [fill for fill in fills if "generator" in inspect.signature(fill).parameters]
     numpy: Any = np.random
-    instead = [(one, _on_device(one)) for one in (torch.randperm, *fills)]
+    patches = [(func, _on_device(func)) for func in (torch.randperm, *fills)]
     for library, shuffles, seed in (
         ("torch", (), torch.manual_seed),
         ("python", (random.shuffle, random.sample), random.seed),
         ("numpy", (numpy.shuffle, numpy.permutation), numpy.seed),
     ):
-        instead += [(one, _shuffling(one, library)) for one in shuffles]
-        instead.append((seed, _seeding(seed, library)))
-    by_id = {id(original): function for original, function in instead}
+        patches += [(func, _shuffling(func, library)) for func in shuffles]
+        patches.append((seed, _seeding(seed, library)))
+    by_id = {id(original): function for original, function in patches}
     for module in list(sys.modules.values()):
         for name, value in list(getattr(module, "__dict__", {}).items()):
             if id(value) in by_id:
@@ -174,75 +174,79 @@ def install() -> None:
 def _where_equal(
     original: Any, draw: Callable[..., Any], applies: Callable[..., bool] = lambda *_, **__: True
 ) -> Any:
-    """A function that is `draw`, with the equal generators in front, where these are to be used."""
+    """Wrap `original` to call `draw(shared_rng, ...)` instead while a shared RNG applies."""
 
     @functools.wraps(original)
     def function(*args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling():
             return original(*args, **kwargs)
-        equal = HERE.equal
-        if equal is None or not applies(*args, **kwargs) or _in_a_model():
+        shared = HERE.equal
+        if shared is None or not applies(*args, **kwargs) or _in_a_model():
             return original(*args, **kwargs)
-        return draw(equal, *args, **kwargs)
+        return draw(shared, *args, **kwargs)
 
     function.__qualname__ = function.__name__  # by which pickle finds it
     return function
 
 
 def _on_device(original: Any) -> Any:
-    """`torch.randperm`, or what fills a tensor."""
+    """Wrap `torch.randperm` or a `torch.nn.init` function to use the shared RNG."""
 
     def applies(*_: Any, generator: torch.Generator | None = None, **__: Any) -> bool:
         return generator is None or generator is torch.default_generator
 
-    def draw(equal: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
-        what = _first(args, kwargs)
-        tensor = what if isinstance(what, Tensor) else kwargs.get("out")
+    def draw(shared: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
+        arg = _first(args, kwargs)
+        tensor = arg if isinstance(arg, Tensor) else kwargs.get("out")
         device = kwargs.get("device") or torch.get_default_device()
         device = torch.device(device) if tensor is None else tensor.device
-        equal.note(tensor.numel() if what is tensor else int(what), order=what is not tensor)
-        return original(*args, **kwargs | {"generator": equal.on(device)})
+        shared.note(tensor.numel() if arg is tensor else int(arg), order=arg is not tensor)
+        return original(*args, **kwargs | {"generator": shared.on(device)})
 
     return _where_equal(original, draw, applies)
 
 
 def _shuffling(original: Any, library: str) -> Any:
-    def applies(*args: Any, **kwargs: Any) -> bool:
-        some = kwargs.get("k", args[1] if len(args) > 1 else None)
-        # Some of them are a batch: each rank may draw its own.
-        return some is None or some == len(_first(args, kwargs))
+    """Wrap a shuffle function of `random` or `numpy.random` to use the shared RNG."""
 
-    def draw(equal: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
-        what = _first(args, kwargs)
-        equal.note(len(what) if hasattr(what, "__len__") else int(what), order=True)
-        return getattr(getattr(equal, library), original.__name__)(*args, **kwargs)
+    def applies(*args: Any, **kwargs: Any) -> bool:
+        k = kwargs.get("k", args[1] if len(args) > 1 else None)
+        # A partial sample is a batch, which may differ between ranks.
+        return k is None or k == len(_first(args, kwargs))
+
+    def draw(shared: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
+        arg = _first(args, kwargs)
+        shared.note(len(arg) if hasattr(arg, "__len__") else int(arg), order=True)
+        return getattr(getattr(shared, library), original.__name__)(*args, **kwargs)
 
     return _where_equal(original, draw, applies)
 
 
 def _first(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """What is to be shuffled or filled, or how many there are."""
+    """Return a call's first argument: the object to shuffle or fill, or a length."""
     return args[0] if args else next(kwargs[n] for n in _FIRST_NAMES if n in kwargs)
 
 
 def _seeding(original: Any, library: str) -> Any:
-    def draw(equal: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
-        if args or kwargs:  # else by chance, on each rank another one
-            equal.note(zlib.crc32(repr((args, kwargs)).encode()), order=False)
-            getattr(getattr(equal, library), original.__name__)(*args, **kwargs)
+    """Wrap a global seed function so that it also seeds the shared RNG."""
+
+    def draw(shared: EqualGenerators, *args: Any, **kwargs: Any) -> Any:
+        if args or kwargs:  # without a seed, each rank would get different entropy
+            shared.note(zlib.crc32(repr((args, kwargs)).encode()), order=False)
+            getattr(getattr(shared, library), original.__name__)(*args, **kwargs)
         return original(*args, **kwargs)
 
     return _where_equal(original, draw)
 
 
 def _in_order(original: Callable[[Any], Iterator[int]]) -> Callable[[Any], Iterator[int]]:
-    """The `__iter__` of a sampler, which draws from the global generator where it has none."""
+    """Wrap a random sampler's `__iter__` to use the shared RNG if it has no generator."""
 
     @functools.wraps(original)
     def __iter__(self: Any) -> Iterator[int]:
-        if (equal := HERE.equal) is not None and self.generator is None:
-            equal.note(len(self), order=True)
-            seed = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=equal.torch)
+        if (shared := HERE.equal) is not None and self.generator is None:
+            shared.note(len(self), order=True)
+            seed = torch.empty((), dtype=torch.int64, device="cpu").random_(generator=shared.torch)
             self = copy.copy(self)
             self.generator = torch.Generator().manual_seed(int(seed))
         return original(self)
@@ -251,7 +255,7 @@ def _in_order(original: Callable[[Any], Iterator[int]]) -> Callable[[Any], Itera
 
 
 def _in_a_model() -> bool:
-    """Whether a module's forward pass calls, or the backward pass, which computes it once more."""
+    """Return True if called from a module's forward pass or from a backward pass."""
     if torch_compat.backward_pass_id() is not None:
         return True
     frame = sys._getframe(2)

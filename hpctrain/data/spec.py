@@ -1,4 +1,4 @@
-"""What a data set is to the other rooms: samples by number, and what they ask of a model."""
+"""The dataset interface: indexed samples, their shapes and task, and the two splits."""
 
 from __future__ import annotations
 
@@ -13,87 +13,87 @@ if TYPE_CHECKING:
     from hpctrain.data.nested_batch import Part
 
 Task = Literal["classification", "language", "regression", "own"]
-"""own: the model computes its loss from whatever the data are."""
+"""The learning task; with "own", the model computes its own loss from arbitrary items."""
 
 
 @dataclass(frozen=True)
 class Spec:
-    """Shapes and types of one sample, without the batch dimension."""
+    """The task, shapes and dtypes of one dataset sample, from which a model is built."""
 
     task: Task
     input_shape: tuple[int, ...]
     """One sample's inputs: (features,), (channels, height, width) or, for language, (context,)."""
     input_dtype: Literal["float32", "complex64", "int64"]
     n_outputs: int
-    """Number of classes, size of the vocabulary, or length of a regression target; 0: not known."""
+    """Number of classes, vocabulary size or length of a regression target; 0 if unknown."""
     many_labels: bool = False
-    """Classification: whether every position of a sample has a class of its own, as pixels have."""
+    """True if each position of a sample has its own class, as in image segmentation."""
     ignore_index: int | None = None
-    """A class or token that does not count."""
+    """A class or token that the loss ignores."""
     target_mean: tuple[float, ...] = ()
-    """Regression: where the data scale targets, a value is target_mean + target_std * target."""
+    """Mean of each standardized regression target: raw value = target_mean + target_std * target.
+    """
     target_std: tuple[float, ...] = ()
-    """As `target_mean`, for each output."""
+    """Standard deviation by which each regression target was standardized."""
     form: str = field(default="", compare=False)
-    """For messages: what items are that are no (input, target) pairs of tensors, and the remedy."""
+    """Description, for error messages, of items that are not tensor pairs, with a remedy."""
 
 
 class Samples(Protocol):
-    """Numbered samples of one split. Every method is local."""
+    """Protocol for one dataset split that returns batches by sample index. Local."""
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the stored samples: one copy per node."""
+        """Memory used by the stored samples, in bytes per node."""
         ...
 
     def __len__(self) -> int: ...
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Part, Part]:
-        """Inputs (B, *input_shape) and targets of these samples, in fresh memory.
+        """Return newly allocated inputs (B, *input_shape) and targets for the given indices.
 
-        A pure function of (indices, epoch): a sample comes out bitwise equal in whatever batch and
-        on whatever rank. The indices are integers of any type: those of a `SampleOrder` are
-        unsigned. Augmentation, if any, happens here. Inputs are float32 or int64; targets
-        are int64 (B,) for classification, int64 (B, context) for language and float32 (B, outputs)
-        for regression. A data set of one's own that holds float64 stays so, and may have other
-        forms.
+        This is a pure function of (indices, epoch): a sample is bitwise identical in any batch and
+        on any rank. Indices may have any integer dtype; the sampler's are unsigned. Augmentation,
+        if any, happens here. Inputs are float32 or int64. Targets are int64 (B,) for
+        classification, int64 (B, context) for language and float32 (B, outputs) for regression. A
+        custom dataset keeps float64 and may have other structures.
         """
         ...
 
     def labels(self) -> np.ndarray | None:
-        """Each sample's class, (n,) integers; None where the task has none."""
+        """Return each sample's class as (n,) integers, or None if the task has no classes."""
         ...
 
 
 @runtime_checkable
 class StoredSamples(Samples, Protocol):
-    """Samples that travel to a GPU as they are stored, such as images as bytes.
+    """Protocol for datasets that are copied to the GPU in compact form, such as uint8 images.
 
-    `batch` returns (expand(inputs), targets) of what `stored` does, bit by bit.
+    `batch` is bitwise identical to `stored` followed by `expand` on the inputs.
     """
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
-        """As `batch`, with compact inputs."""
+        """Return (inputs, targets) with the inputs in their compact stored dtype."""
         ...
 
     def expand(self, inputs: Tensor) -> Tensor:
-        """What the model takes, on the device of `inputs`, without waiting for it."""
+        """Convert compact stored inputs to model inputs on their device, without a host sync."""
         ...
 
 
 class Closable(Protocol):
-    """What must be ended with the data."""
+    """Protocol for a resource that is closed with the dataset, such as shared memory."""
 
     def close(self) -> None: ...
 
 
 THE_SAME = "held out are the training samples themselves"
-"""A `DataSets.question`."""
+"""The `DataSets.question` hint for a validation set that is the training set."""
 
 
 @dataclass
 class DataSets:
-    """The training set, the held-out set and what they ask of a model."""
+    """The training and validation sets, with their sample specification and metadata."""
 
     train: Samples
     test: Samples
@@ -101,30 +101,34 @@ class DataSets:
     truth: dict[str, np.ndarray] = field(default_factory=dict)
     """Synthetic sets: the teacher's parameters. Empty for the others."""
     windows: Sequence[Closable] = field(default_factory=list)
-    """Shared memory, or processes, behind the samples."""
+    """Shared-memory windows or data workers that back the samples and are closed with them."""
     processes: int = 0
-    """How many of these read batches at a time; 0: the rank does."""
+    """Number of data workers that read batches concurrently; 0 if the rank itself reads."""
     found: dict[str, Any] = field(default_factory=dict)
-    """Keys of [data] that were not given, as the data themselves say."""
+    """Values of [data] keys that were not configured but inferred from the data."""
     classes: Sequence[str] = ()
-    """Their names, where the data have some."""
+    """The class names, if the data has them."""
     doubt: str = ""
-    """Why nobody wants to tell these classes apart, and what to do. Who trains a model by its own
-    loss may not care."""
+    """A message, with a remedy, if the classes look like a mistake, such as folders named train and
+    test. It may not matter to a model with its own loss.
+    """
     columns: str = ""
-    """Of a table: what is predicted from which columns."""
+    """A summary of the target and feature columns of tabular data."""
     question: str = ""
-    """What a person may have meant otherwise, with the key that says so."""
+    """A hint that the data may be misinterpreted, with the config key that would correct it."""
     unreadable: Collection[str] = ()
-    """Files that this rank could not read so far; others stand in for them."""
+    """Files that this rank has failed to read so far, and replaced with others."""
 
     @property
     def nbytes(self) -> int:
-        """Bytes of both splits: one copy per node."""
+        """Memory used by both splits, in bytes per node."""
         return self.train.nbytes + self.test.nbytes
 
     def close(self) -> None:
-        """Collective over the node. Free the shared memory; no sample may be read afterwards."""
+        """Free the shared memory and stop the data workers. Collective over the node.
+
+        No sample may be read afterwards.
+        """
         windows, self.windows = self.windows, []
         for window in windows:
             window.close()

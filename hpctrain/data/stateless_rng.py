@@ -1,4 +1,4 @@
-"""Random numbers as pure functions of their purpose, a seed, and places (epoch, rank, sample)."""
+"""Stateless random numbers, derived from a purpose, a seed and keys such as epoch or rank."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import numpy as np
 
 
 class Purpose(IntEnum):
-    """What a stream of random numbers is for. Values are part of every checkpoint's meaning."""
+    """Identifiers of the independent random streams; changing a value breaks exact resume."""
 
     ORDER = 1
     PARTITION = 2
@@ -23,16 +23,16 @@ class Purpose(IntEnum):
 
 
 def generator(purpose: Purpose, *key: int) -> np.random.Generator:
-    """A PCG64 generator seeded by (purpose, *key). Local.
+    """Return a NumPy PCG64 generator seeded by (purpose, *key). Local.
 
-    The purpose stands first because a seed sequence ignores trailing zeros: the number of keys must
-    be the same for all streams of one purpose.
+    The purpose comes first because a seed sequence ignores trailing zeros. All streams of one
+    purpose must use the same number of keys.
     """
     return np.random.Generator(np.random.PCG64(np.random.SeedSequence((int(purpose), *key))))
 
 
 def sample_bits(purpose: Purpose, seed: int, epoch: int, samples_B: np.ndarray) -> np.ndarray:
-    """64 random bits for each sample, uint64 (B,), the same in whatever batch it comes. Local.
+    """Return a random uint64 for each sample index that does not depend on the batch. Local.
 
     Source: the output function of SplitMix64 (Steele, Lea, Flood, "Fast splittable pseudorandom
     number generators", OOPSLA 2014), applied to a counter; the start is a hash of (seed, epoch).

@@ -1,4 +1,4 @@
-"""Finds the faults of text data files quickly and without torch, for `hpctrain check`."""
+"""Quick validation of CSV and LIBSVM files for `hpctrain check`, without importing torch."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from hpctrain.data.file_io import Stream
 from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, limited_chunks
 
 PREVIEW_BYTES = 2 * MAX_LINE_BYTES
-"""How much of each file is read. A login node is shared, so large files are not read whole."""
+"""Bytes read from each file. Login nodes are shared, so large files are not read in full."""
 
 
 def preview(source: Source) -> None:
-    """Read the start of CSV and LIBSVM files, and parse a small table whole. Local.
+    """Validate the start of CSV and LIBSVM files, and parse a small table in full. Local.
 
     Without pandas, which may exist only in the job's container, a table is not parsed.
 

@@ -1,8 +1,8 @@
-"""Processes that read the items of a user's data set, as those of torch's DataLoader do.
+"""Data-loading worker processes for custom datasets, like those of torch's DataLoader.
 
-They are forked from a process that has never started MPI: a fork of a rank can hang or crash there.
-What an item draws at random follows from seed, epoch and item alone, so a run is the same whatever
-the number of workers, and after a resume.
+They are forked from a fork server that never initialized MPI, because a fork of an MPI rank can
+hang or crash. RNGs are seeded per item from (seed, epoch, index), so results do not depend on the
+number of workers or on a resume.
 """
 
 from __future__ import annotations
@@ -38,27 +38,26 @@ from hpctrain.transport.worker_sockets import require_short_tmpdir
 _PATIENCE_S = 5.0
 
 Read = Callable[[Any, Sequence[int], int], Any]
-"""(what the rows are of, rows, epoch) -> a batch."""
+"""A function (split, sample indices, epoch) -> batch."""
 
 
 @dataclass(frozen=True)
 class _Failure:
-    """What reading raised in a worker."""
+    """An exception raised in a data worker, with its formatted traceback."""
 
     error: Exception
     trace: str
 
 
 class Workers:
-    """So many processes, each of which makes a whole batch at a time.
+    """A pool of data-loading processes, each of which reads one whole batch at a time.
 
     Args:
-        count: Of processes.
-        make: Called in each of them with `arguments`; a function that a module defines. What it
-            returns reads a batch.
-        arguments: For `make`.
-        seed: Of the run.
-        kind: Of the data, for messages.
+        count: The number of processes.
+        make: A module-level function, called in each worker, that returns a batch reader.
+        arguments: The arguments of `make`.
+        seed: The run's seed.
+        kind: The value of `data.kind`, for error messages.
     """
 
     def __init__(
@@ -70,56 +69,57 @@ class Workers:
         context = torch.multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["hpctrain.data.worker_processes"])
         self._processes: list[BaseProcess] = []
-        # At the program's end at the latest, before multiprocessing waits for what still runs.
+        # Runs at exit at the latest, before multiprocessing joins its children.
         self._end = Finalize(self, _end, (self._idle, self._processes), exitpriority=0)
         with _without_main():
             for helper in (resource_tracker, forkserver):
-                with held_back():  # by each on its own: the first one's start lifts it
+                with held_back():  # per helper: starting the first one unblocks them
                     helper.ensure_running()
             for number in range(count):
-                ours, theirs = context.Pipe()
-                told = (theirs, make, tuple(arguments), seed, number, count)
-                process = context.Process(target=_serve, args=told, daemon=True)
+                parent_end, child_end = context.Pipe()
+                args = (child_end, make, tuple(arguments), seed, number, count)
+                process = context.Process(target=_serve, args=args, daemon=True)
                 process.start()
-                theirs.close()
-                self._idle.put(ours)
+                child_end.close()
+                self._idle.put(parent_end)
                 self._processes.append(process)
 
     def read(self, split: Any, rows: Sequence[int], epoch: int) -> Any:
-        """A batch, made by a worker that is free. Local, from any thread.
+        """Read one batch in an idle worker and return it. Thread-safe. Local.
 
         Raises:
-            DataError: the worker died.
-            Exception: what reading raised.
+            DataError: The worker died.
+            Exception: Whatever the dataset raised in the worker.
         """
         connection = self._idle.get()
         try:
             connection.send((split, list(rows), epoch))
-            answer = connection.recv()
+            reply = connection.recv()
         except (EOFError, OSError) as error:
-            self._idle.put(connection)  # whoever comes next hears the same
+            self._idle.put(connection)  # later callers get the same error and do not block
             raise WorkerLost(
                 f'data.kind = "{self._kind}": a worker died while it read items {rows[0]} to '
                 f"{rows[-1]}; the node may have run out of memory. Set data.workers lower"
             ) from error
         self._idle.put(connection)
-        if isinstance(answer, _Failure):
-            raise answer.error from RuntimeError(f"in a worker:\n{answer.trace}")
-        return answer
+        if isinstance(reply, _Failure):
+            raise reply.error from RuntimeError(f"in a worker:\n{reply.trace}")
+        return reply
 
     def close(self) -> None:
-        """Local. End the processes, which then tidy up after themselves."""
+        """Shut down the worker processes, letting them clean up first. Local."""
         self._end()
 
 
 def _end(idle: queue.SimpleQueue[Connection], processes: list[BaseProcess]) -> None:
+    """Close the workers' pipes, wait for them to exit, and kill those that do not."""
     while not idle.empty():
         idle.get().close()
-    until = time.monotonic() + _PATIENCE_S
+    deadline = time.monotonic() + _PATIENCE_S
     for process in processes:
-        process.join(max(until - time.monotonic(), 0.0))
-        process.kill()  # one that still reads
-        process.join(_PATIENCE_S)  # not for ever: a dead file system keeps it
+        process.join(max(deadline - time.monotonic(), 0.0))
+        process.kill()  # in case it is still reading
+        process.join(_PATIENCE_S)  # a hung file system can block even a kill
 
 
 def _serve(
@@ -127,18 +127,18 @@ def _serve(
     make: Callable[..., Read],
     arguments: tuple[Any, ...],
     seed: int,
-    number: int,
+    worker_id: int,
     count: int,
 ) -> None:
-    """One worker, until the rank closes the connection or dies."""
-    for asked in FOR_THE_RANK:
-        signal.signal(asked, signal.SIG_IGN)
+    """Serve batch requests in a data worker until the rank closes the pipe or dies."""
+    for signum in FOR_THE_RANK:
+        signal.signal(signum, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FOR_THE_RANK)
     threading.Thread(target=_die_with_rank, daemon=True).start()
     torch.set_num_threads(1)
-    # Who asks torch.utils.data.get_worker_info() is told, and default_collate, which does, makes
-    # batches in shared memory at once.
-    torch_compat.set_worker_info(id=number, num_workers=count, seed=seed, dataset=Dataset())
+    # Make torch.utils.data.get_worker_info() work. default_collate checks it, and then collates
+    # directly into shared memory.
+    torch_compat.set_worker_info(id=worker_id, num_workers=count, seed=seed, dataset=Dataset())
     read: Read | None = None
     with suppress(EOFError, OSError):
         while True:
@@ -151,7 +151,7 @@ def _serve(
 
 
 def _die_with_rank() -> None:
-    """However the rank ends, and also where an item takes hours."""
+    """Exit this worker as soon as its parent rank ends, even in the middle of a slow read."""
     rank = parent_process()
     assert rank is not None
     rank.join()
@@ -159,17 +159,18 @@ def _die_with_rank() -> None:
 
 
 def _seeded(read: Read, split: Any, rows: list[int], epoch: int, seed: int) -> Any:
+    """Read a batch with the global RNGs reseeded for each item."""
     bits = sample_bits(Purpose.ITEM, seed, epoch, np.asarray(rows)).tolist()
-    with seeded(bits[0]) as again:
-        return read(split, _Seeding(rows, bits, again), epoch)
+    with seeded(bits[0]) as reseed:
+        return read(split, _Seeding(rows, bits, reseed), epoch)
 
 
 class _Seeding(list[int]):
-    """Rows; whoever goes over them has the random numbers of each when it comes."""
+    """A list of sample indices that reseeds the global RNGs before it yields each one."""
 
-    def __init__(self, rows: list[int], bits: list[int], again: Callable[[int], None]) -> None:
+    def __init__(self, rows: list[int], bits: list[int], reseed: Callable[[int], None]) -> None:
         super().__init__(rows)
-        self._bits, self._again = bits, again
+        self._bits, self._again = bits, reseed
 
     def __iter__(self) -> Iterator[int]:
         for row, bits in zip(super().__iter__(), self._bits, strict=True):
@@ -178,7 +179,7 @@ class _Seeding(list[int]):
 
 
 def _sendable(error: Exception) -> Exception:
-    """The error, or its text where it cannot travel."""
+    """Return the exception if it survives pickling, else a `DataError` with its text."""
     import pickle
 
     try:
@@ -190,7 +191,7 @@ def _sendable(error: Exception) -> Exception:
 
 @contextmanager
 def _without_main() -> Iterator[None]:
-    """New processes import the main module again, and a script without a guard would run twice."""
+    """Hide `__main__` so that new processes do not re-run a script that lacks a main guard."""
     main = sys.modules["__main__"]
     sys.modules["__main__"] = ModuleType("__main__")
     try:

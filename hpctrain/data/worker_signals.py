@@ -1,7 +1,7 @@
-"""Signals that ask a run to stop are meant for the rank, not for the processes that read its data.
+"""Shields data-loading workers from the stop signals that are meant for their rank.
 
-Launchers and schedulers send them to all processes, and a run that is asked to stop needs its
-workers until it has saved.
+Launchers and schedulers signal all processes, but a stopping run needs its workers until it has
+written its checkpoint.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from weakref import WeakSet
 FOR_THE_RANK = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 _STARTED: WeakSet[BaseProcess] = WeakSet()
-"""Workers that take no SIGTERM, with which multiprocessing would end them."""
+"""Workers that ignore SIGTERM, so multiprocessing cannot terminate them at exit."""
 
 
 @contextmanager
 def held_back() -> Iterator[None]:
-    """Processes started here, and those forked from them, hear none of the rank's signals."""
+    """Block stop signals in this context, so that processes started in it inherit the mask."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, FOR_THE_RANK)
     try:
         yield
@@ -33,7 +33,10 @@ def held_back() -> Iterator[None]:
 
 @contextmanager
 def starting_workers() -> Iterator[None]:
-    """Around what starts workers that call `LeftAlone`; they end with this process, or before."""
+    """Block stop signals while DataLoader workers start, and kill those workers at exit.
+
+    The workers must use `IgnoreStopSignals` as their `worker_init_fn`.
+    """
     before = active_children()
     try:
         with held_back():
@@ -54,21 +57,21 @@ Finalize(None, _kill_left, exitpriority=0)  # before multiprocessing waits for t
 
 
 class LeftAlone:
-    """A DataLoader's `worker_init_fn`: such signals do nothing to a worker.
+    """A DataLoader `worker_init_fn` that makes the worker ignore stop signals.
 
     Args:
-        then: The loader's own function.
+        init_fn: The loader's original `worker_init_fn`, which is called afterwards.
     """
 
-    def __init__(self, then: Callable[[int], Any] | None) -> None:
-        self._then = then
+    def __init__(self, init_fn: Callable[[int], Any] | None) -> None:
+        self._then = init_fn
 
-    def __call__(self, number: int) -> None:
-        for asked in FOR_THE_RANK:
-            signal.signal(asked, _nothing)  # programs that the worker starts do hear them
+    def __call__(self, worker_id: int) -> None:
+        for signum in FOR_THE_RANK:
+            signal.signal(signum, _nothing)  # unlike SIG_IGN, not inherited by subprocesses
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FOR_THE_RANK)
         if self._then:
-            self._then(number)
+            self._then(worker_id)
 
 
 def _nothing(*_: object) -> None:

@@ -1,1 +1,1 @@
-"""How long a step would take on other numbers of nodes, and with which method."""
+"""Predicts step time and cost for other node counts and communication methods (`hpctrain plan`)."""

@@ -1,4 +1,4 @@
-"""What one rank of many asks of the others, and when: `Mirror` writes it, `replay` reads it."""
+"""A timed trace of one rank's communication calls, which the scaling simulator replays."""
 
 from __future__ import annotations
 
@@ -15,85 +15,85 @@ Floats = NDArray[np.float64]
 
 
 class Groups:
-    """All ranks in groups, each of which does the same at the same time. Local, pure.
+    """A partition of all ranks into groups that run the same collective concurrently. Local, pure.
 
     Args:
-        of_P: Rank of all -> its group's number, from 0, without gaps.
-        node_of_P: Rank of all -> its node.
+        group_of_P: Each global rank's group number, counted from 0 without gaps.
+        node_of_P: Each global rank's node.
     """
 
-    def __init__(self, of_P: NDArray[np.intp], node_of_P: NDArray[np.intp]) -> None:
-        self.of_P, self.node_of_P = of_P, node_of_P
-        self._order = np.argsort(of_P, kind="stable")
-        self._starts = np.flatnonzero(np.diff(of_P[self._order], prepend=-1))
-        counts = np.diff(self._starts, append=len(of_P))
+    def __init__(self, group_of_P: NDArray[np.intp], node_of_P: NDArray[np.intp]) -> None:
+        self.of_P, self.node_of_P = group_of_P, node_of_P
+        self._order = np.argsort(group_of_P, kind="stable")
+        self._starts = np.flatnonzero(np.diff(group_of_P[self._order], prepend=-1))
+        counts = np.diff(self._starts, append=len(group_of_P))
         self.size = int(counts.max())
-        """Ranks of the largest group."""
-        self.places_P = np.empty_like(of_P)
-        """Rank of all -> its place in its group."""
-        self.places_P[self._order] = np.arange(len(of_P)) - np.repeat(self._starts, counts)
-        pairs = np.unique(np.stack([of_P, node_of_P]), axis=1)
+        """Number of ranks in the largest group."""
+        self.places_P = np.empty_like(group_of_P)
+        """Each global rank's index within its group."""
+        self.places_P[self._order] = np.arange(len(group_of_P)) - np.repeat(self._starts, counts)
+        pairs = np.unique(np.stack([group_of_P, node_of_P]), axis=1)
         self.nodes = int(np.bincount(pairs[0]).max())
-        """Nodes of the group that has most."""
+        """The largest number of nodes that one group spans."""
         self.abreast = int(np.bincount(pairs[1]).max())
-        """Groups that have ranks on the same node."""
+        """The largest number of groups with ranks on one node, which share its network link."""
 
     def split_by(self, groups: NDArray[np.intp]) -> Groups:
-        """Each group cut in the same way. Local.
+        """Split every group into subgroups in the same way, like MPI_Comm_split. Local.
 
         Args:
-            groups: Place in its group -> number of its part.
+            groups: The subgroup number for each index within a group.
         """
         places_P = np.minimum(self.places_P, len(groups) - 1)  # groups may be of unequal size
         both = self.of_P * (int(groups.max()) + 1) + groups[places_P]
         return Groups(np.unique(both, return_inverse=True)[1], self.node_of_P)
 
     def latest(self, clocks_P: Floats) -> Floats:
-        """(P,): for each rank the latest clock of its group. Local."""
+        """Return, for each rank, the maximum of `clocks_P` over its group; shape (P,). Local."""
         latest = np.maximum.reduceat(clocks_P[self._order], self._starts)
-        found: Floats = latest[self.of_P]
-        return found
+        per_rank: Floats = latest[self.of_P]
+        return per_rank
 
 
 @dataclass(frozen=True)
 class Call:
-    """One call, which every rank makes in its group."""
+    """One traced communication call: its operation, message size and rank groups."""
 
     verb: Verb
     nbytes: int
-    """Of the whole vector; gather: of one rank's part; each to each: of one slice."""
+    """Bytes of the whole vector; for all-gather, of one rank's part; for all-to-all, of a slice."""
     groups: Groups
 
 
 @dataclass(frozen=True)
 class Event:
-    """A thread began a call, or needs its result."""
+    """The moment at which a thread started a communication call or waited for its result."""
 
     call: int
     begins: bool
     thread: int
     wall_s: float
     cpu_s: float
-    """Processor time of the thread."""
+    """CPU time that the thread had used."""
 
 
 @dataclass
 class CallTrace:
-    """Calls in the order in which they were made, by the main thread and others."""
+    """A thread-safe log of communication calls, with the times of their starts and waits."""
 
     calls: list[Call] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def begin(self, call: Call) -> int:
-        """The number of a call that begins now. Any thread."""
+        """Record the start of a communication call and return its index. Thread-safe."""
         with self._lock:
             self.calls.append(call)
             self._note(len(self.calls) - 1, True)
             return len(self.calls) - 1
 
     def need(self, call: int) -> None:
-        """The calling thread goes on only with the result. Any thread."""
+        """Record that the calling thread blocks on a call's result. Thread-safe."""
         with self._lock:
             self._note(call, False)
 

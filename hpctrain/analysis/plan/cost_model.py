@@ -1,4 +1,4 @@
-"""What a call costs, from the latency and bandwidth of two links: inside a node and between nodes.
+"""A latency-bandwidth cost model of collectives, for intra-node and inter-node links.
 
 With P ranks, latency a, bandwidth b and n bytes, as given to the call:
 
@@ -39,7 +39,7 @@ _UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 
 @dataclass(frozen=True)
 class Link:
-    """Between two ranks."""
+    """Latency and bandwidth of the connection between two ranks."""
 
     latency_s: float
     bytes_per_s: float
@@ -47,27 +47,27 @@ class Link:
 
 @dataclass(frozen=True)
 class Cost:
-    """Of one call."""
+    """The predicted duration and network traffic of one communication call."""
 
     seconds: float
     link_s: float
-    """Of these, how long the link is busy: other calls wait for that."""
+    """The part of the duration for which the link is occupied and delays other calls."""
     node_bytes: float
-    """What leaves each node, on average; of sums what a ring sends, as the record of a run says."""
+    """Mean bytes sent per node; an all-reduce is counted as a ring, as in metrics.jsonl."""
 
 
 @dataclass(frozen=True)
 class Network:
-    """Both links, and what is known of them."""
+    """A cluster's intra-node and inter-node links, which predict the cost of collectives."""
 
     inside: Link
     between: Link | None
-    """None: nothing is known of it."""
+    """The inter-node link; None if it is unknown."""
     nodes: int = 1
-    """On how many nodes it was measured; 0: it was given, not measured."""
+    """Number of nodes on which the links were measured; 0 if the user specified them."""
 
     def cost(self, call: Call) -> Cost:
-        """Local, pure."""
+        """Predict the duration and traffic of one communication call. Local, pure."""
         groups = call.groups
         size, nodes = groups.size, groups.nodes
         if size == 1:
@@ -76,7 +76,7 @@ class Network:
         assert link is not None
         latency_s, n = link.latency_s, float(call.nbytes)
         partners = ceil(log2(size))
-        beside = size // nodes  # ranks of the group on each node
+        per_node = size // nodes  # ranks of the group on each node
         ring = 2 * (size - 1) / size * n
         if call.verb == "sum" and n >= RING_FROM_BYTES:
             waits_s, sent = 2 * (size - 1) * latency_s, ring
@@ -88,7 +88,7 @@ class Network:
             waits_s, sent = (1 + (size - 1) * _PER_MESSAGE) * latency_s, (size - 1) * n
         elif call.verb == "each to each":
             waits_s = (1 + (size - 1) * _PER_MESSAGE) * latency_s
-            sent = (size - 1) * n if nodes == 1 else beside * (size - beside) * n
+            sent = (size - 1) * n if nodes == 1 else per_node * (size - per_node) * n
         elif call.verb == "barrier":
             waits_s, sent = partners * latency_s, 0.0
         else:
@@ -103,26 +103,26 @@ class Network:
 
 
 def from_measured(measured: Sequence[Measured], nodes: int) -> Network:
-    """The links behind sums that `doctor` timed. Local, pure.
+    """Fit latency and bandwidth to the all-reduce timings of `hpctrain doctor`. Local, pure.
 
     Args:
-        measured: Of scopes "node" and "cross"; the slowest group of each counts.
-        nodes: On how many.
+        measured: Timings of the scopes "node" and "cross"; the slowest group of each is used.
+        nodes: The number of nodes on which they were measured.
     """
     links = {}
     for scope in ("node", "cross"):
-        here = [one for one in measured if one.scope == scope]
-        if here:
+        timings = [t for t in measured if t.scope == scope]
+        if timings:
             seconds = {
-                n: max(one.seconds for one in here if one.n_bytes == n)
-                for n in sorted({one.n_bytes for one in here})
+                n: max(t.seconds for t in timings if t.n_bytes == n)
+                for n in sorted({t.n_bytes for t in timings})
             }
-            links[scope] = _fit(here[0].size, seconds)
+            links[scope] = _fit(timings[0].size, seconds)
     return Network(links.get("node", _memory()), links.get("cross"), nodes)
 
 
 def read_doctor(path: Path) -> Network:
-    """From what `hpctrain doctor --json` printed. Local.
+    """Build a network model from the output of `hpctrain doctor --json`. Local.
 
     Raises:
         UsageError: it is something else, or was started on one rank.
@@ -133,11 +133,10 @@ def read_doctor(path: Path) -> Network:
         nodes = int(report["nodes"])
         measured = []
         for scope in ("node", "cross"):
-            found = values.get(f"allreduce_{scope}", {"seconds": {}})
-            for n_bytes, seconds in found["seconds"].items():
-                measured.append(
-                    Measured(scope, "", int(found["ranks"]), int(n_bytes), float(seconds), "", {})
-                )
+            check = values.get(f"allreduce_{scope}", {"seconds": {}})
+            for n_bytes, seconds in check["seconds"].items():
+                ranks = int(check["ranks"])
+                measured.append(Measured(scope, "", ranks, int(n_bytes), float(seconds), "", {}))
         if measured:
             return from_measured(measured, nodes)
     except RefusedFile:
@@ -153,7 +152,7 @@ def read_doctor(path: Path) -> Network:
 
 
 def parse_link(text: str) -> Network:
-    """`25gbit`, with the latency of TCP, or `25gbit,2us`. Local, pure.
+    """Parse a link such as `25gbit` (with TCP's latency) or `25gbit,2us`. Local, pure.
 
     Raises:
         UsageError: it is neither.
@@ -172,12 +171,12 @@ def parse_link(text: str) -> Network:
 
 
 def _memory() -> Link:
-    """Between ranks of a node, where it was not measured."""
+    """Return typical shared-memory latency and bandwidth, for an unmeasured intra-node link."""
     return Link(1e-6, 5e9)
 
 
 def _fit(size: int, seconds: Mapping[int, float]) -> Link:
-    """From the times of one small sum and two large ones."""
+    """Fit a link's latency to one small all-reduce and its bandwidth to two large ones."""
     small, middle, large = sorted(seconds)
     latency_s = seconds[small] / ceil(log2(size))
     sent = 2 * (size - 1) / size * (large - middle)

@@ -1,9 +1,9 @@
-"""One rank that takes itself for one of many: whoever it speaks to says the same as it does.
+"""A fake communicator that lets one process act as a rank of a large job, and traces its calls.
 
-A `Mirror` is a communicator without others. A sum is as many times this rank's numbers, a gathered
-message is its own, once for every rank. So every method runs as it does in a training, with
-messages of the right sizes in the right order, and the parameters it comes to mean nothing. Each
-call is written into a `CallTrace`; nothing is sent, and nobody waits.
+Every other rank is assumed to hold the same data: an all-reduce multiplies by the world size, and
+an all-gather repeats this rank's message. Every method thus runs as in real training, with messages
+of the right sizes in the right order, although the resulting parameters are meaningless. Each call
+is recorded in a `CallTrace`; nothing is sent, and nothing blocks.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from hpctrain.transport.topology import Topology
 
 
 class _Answer:
-    """A `Handle` of a call that is complete at once, for this rank."""
+    """A `Handle` for a fake collective that completes at once and records the wait."""
 
     def __init__(
         self, trace: CallTrace, call: int, fill: tuple[np.ndarray, np.ndarray] | None
@@ -50,13 +50,13 @@ class _Answer:
 
 
 class Mirror(SharedVerbs):
-    """One rank of a group, as a `Communicator`. Every method is local.
+    """A `Communicator` that sends nothing, and traces one rank's calls for simulation. Local.
 
     Args:
-        topology: Of the ranks of this group.
-        groups: All ranks that there are, in groups of which this is one.
-        trace: Takes every call.
-        rank: This one.
+        topology: The layout of this group's ranks.
+        groups: The partition of all ranks to which this group belongs.
+        trace: Records every call.
+        rank: This rank's index in the group.
     """
 
     any_thread = True
@@ -67,14 +67,14 @@ class Mirror(SharedVerbs):
         self.rank = rank
         self._groups, self._trace = groups, trace
         self._sent: dict[int, np.ndarray] = {}
-        """The last message of each length."""
+        """The last message sent of each length, which a receive of that length returns."""
 
     @classmethod
     def of_nodes(cls, nodes: int, ranks_per_node: int, trace: CallTrace) -> Mirror:
-        """All ranks of so many equal nodes; this one is the first of the last node.
+        """Create the world communicator of a simulated cluster, as the last node's first rank.
 
-        The last node has the smallest part of what is divided over nodes, so that positions in it
-        exist in every other part too. The first rank of a node reads the data for the others.
+        The last node has the smallest shard of anything divided among nodes, so indices into its
+        shard are valid in all others. A node's first rank is the one that loads the data.
         """
         node_of_P = np.repeat(np.arange(nodes), ranks_per_node)
         topology = Topology.from_labels(node_of_P.tolist())
@@ -101,14 +101,14 @@ class Mirror(SharedVerbs):
 
     def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Handle:
         check_slices(send, recv, size=self.size, verb="ialltoall")
-        mine = send.reshape(self.size, -1)[self.rank : self.rank + 1]
-        return self._begin("each to each", mine.nbytes, (recv.reshape(self.size, -1), mine))
+        local = send.reshape(self.size, -1)[self.rank : self.rank + 1]
+        return self._begin("each to each", local.nbytes, (recv.reshape(self.size, -1), local))
 
     def reduce_scatter(self, buffer: np.ndarray) -> None:
         check_reduction(buffer, "sum")
         self._call("scatter", buffer.nbytes)
-        mine = slice(*shard_bounds(buffer.size, self.rank, self.size))
-        buffer.reshape(-1)[mine] *= self.size
+        local = slice(*shard_bounds(buffer.size, self.rank, self.size))
+        buffer.reshape(-1)[local] *= self.size
 
     def allgather(self, buffer: np.ndarray) -> None:
         check_buffer(buffer)
@@ -127,7 +127,7 @@ class Mirror(SharedVerbs):
 
     def broadcast_bytes(self, payload: bytes | None, root: int) -> bytes:
         if payload is None:
-            raise RuntimeError("a mirror knows only what its own rank has to say")
+            raise RuntimeError("a fake communicator can only broadcast its own rank's payload")
         self._call("broadcast", len(payload))
         return payload
 
@@ -137,7 +137,7 @@ class Mirror(SharedVerbs):
         return self._begin("message", buffer.nbytes)
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> Handle:
-        """Whoever sends it has sent what this rank has, by the time that it is waited for."""
+        """Return a handle that receives this rank's own last message of the same length."""
         check_buffer(buffer)
         return _Message(self._sent, as_bytes(buffer))
 
@@ -148,18 +148,18 @@ class Mirror(SharedVerbs):
         return self.irecv(buffer, source)
 
     def count_message(self, dest: int, nbytes: int) -> None:
-        """Nothing is counted: the trace knows."""
+        """Do nothing, because the trace already records message sizes."""
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
-        raise RuntimeError("a mirror does not know other ranks' colours; call split_by()")
+        raise RuntimeError("a fake communicator lacks other ranks' colours; call split_by()")
 
     def split_by(self, groups: Sequence[int], order: Sequence[int] | None = None) -> Mirror:
         members = [rank for rank, group in enumerate(groups) if group == groups[self.rank]]
         if order is not None:
             members.sort(key=lambda rank: order[rank])
         cut = self._groups.split_by(np.asarray(groups, np.intp))
-        place = members.index(self.rank)
-        return Mirror(self.topology.subset(members), cut, self._trace, place)
+        rank = members.index(self.rank)
+        return Mirror(self.topology.subset(members), cut, self._trace, rank)
 
     def window(self, nbytes: int) -> _Window:
         if self.topology.n_nodes > 1:
@@ -169,18 +169,18 @@ class Mirror(SharedVerbs):
     def mailbox(self) -> _Mailbox:
         return _Mailbox(self)
 
-    def _call(self, verb: Verb, nbytes: int) -> None:
-        self._begin(verb, nbytes).wait()
+    def _call(self, op: Verb, nbytes: int) -> None:
+        self._begin(op, nbytes).wait()
 
     def _begin(
-        self, verb: Verb, nbytes: int, fill: tuple[np.ndarray, np.ndarray] | None = None
+        self, op: Verb, nbytes: int, fill: tuple[np.ndarray, np.ndarray] | None = None
     ) -> Handle:
-        number = self._trace.begin(Call(verb, nbytes, self._groups))
+        number = self._trace.begin(Call(op, nbytes, self._groups))
         return _Answer(self._trace, number, fill)
 
 
 class _Message:
-    """A `Handle` of a message that is received."""
+    """A `Handle` for a fake receive, which copies a message that this rank sent."""
 
     def __init__(self, sent: dict[int, np.ndarray], buffer: np.ndarray) -> None:
         self._sent, self._buffer = sent, buffer
@@ -194,7 +194,7 @@ class _Message:
 
 
 class _Window:
-    """A `SharedWindow` in which the other ranks' memory is this rank's own."""
+    """A fake `SharedWindow` in which all ranks' slices are the same local array."""
 
     def __init__(self, comm: Mirror, nbytes: int) -> None:
         self._comm = comm
@@ -208,7 +208,7 @@ class _Window:
 
 
 class _Mailbox:
-    """A `Mailbox` that nobody else writes to."""
+    """A fake `Mailbox` that traces outgoing messages and never receives any."""
 
     def __init__(self, comm: Mirror) -> None:
         self._comm = comm

@@ -1,4 +1,4 @@
-"""A plan in words: a line for each forecast, and what follows from them."""
+"""Formats the forecasts of `hpctrain plan` as a table, a recommendation or JSON."""
 
 from __future__ import annotations
 
@@ -15,33 +15,36 @@ HEADINGS = (
 )
 
 
-def row(one: Forecast) -> str:
-    """Local, pure."""
-    sent = size_text(one.node_bytes) if one.node_bytes else "-"
+def row(fc: Forecast) -> str:
+    """Format one scaling forecast as a table row. Local, pure."""
+    sent = size_text(fc.node_bytes) if fc.node_bytes else "-"
     return (
-        f"{one.nodes:>6} {one.method:>9} {one.batch:>7} {1e3 * one.step_s:>6.4g} ms {sent:>12} "
-        f"{size_text(one.held_bytes):>12} {time_text(one.run_s):>9} {one.node_hours:>11.3g}  "
-        f"{one.certainty}"
+        f"{fc.nodes:>6} {fc.method:>9} {fc.batch:>7} {1e3 * fc.step_s:>6.4g} ms {sent:>12} "
+        f"{size_text(fc.held_bytes):>12} {time_text(fc.run_s):>9} {fc.node_hours:>11.3g}  "
+        f"{fc.certainty}"
     )
 
 
-def conclusion(found: Sequence[Forecast]) -> Iterator[str]:
-    """What a person decides by. Local, pure."""
-    fastest = best(found)
-    for one in fastest:
-        waits = 1 - min(one.own_s / one.step_s, 1.0)
-        nodes = f"{one.nodes} node" + ("s" if one.nodes > 1 else "")
-        yield f"fastest on {nodes}: {one.method}, batch {one.batch}; {waits:.0%} of a step waits"
-    most = most_useful(found)
-    if most < fastest[-1].nodes:
+def conclusion(results: Sequence[Forecast]) -> Iterator[str]:
+    """Yield lines that name the fastest method per node count and the scaling limit.
+
+    Local, pure.
+    """
+    fastest = best(results)
+    for fc in fastest:
+        waits = 1 - min(fc.own_s / fc.step_s, 1.0)
+        nodes = f"{fc.nodes} node" + ("s" if fc.nodes > 1 else "")
+        yield f"fastest on {nodes}: {fc.method}, batch {fc.batch}; {waits:.0%} of a step waits"
+    limit = most_useful(results)
+    if limit < fastest[-1].nodes:
         yield (
-            f"more than {most} nodes waste the allocation: the run takes over twice the node-hours"
+            f"more than {limit} nodes waste the allocation: the run takes over twice the node-hours"
         )
-    if len({one.method for one in found}) > 1:
+    if len({fc.method for fc in results}) > 1:
         yield "a run has as many steps here by each method; some need more for the same loss"
 
 
-def to_json(found: Sequence[Forecast]) -> str:
-    """For programs; all times in seconds. Local, pure."""
-    rows = [asdict(one) | {"node_hours": one.node_hours} for one in found]
+def to_json(results: Sequence[Forecast]) -> str:
+    """Serialize scaling forecasts as JSON, with all times in seconds. Local, pure."""
+    rows = [asdict(fc) | {"node_hours": fc.node_hours} for fc in results]
     return json.dumps({"format": 1, "forecasts": rows}, indent=1)

@@ -1,7 +1,8 @@
-"""Plans a run: what a step takes on other numbers of nodes, by each method, and what that costs.
+"""Forecasts a run's step time and node-hours for each node count, method and batch size.
 
-One rank trains for some steps as it would among all of them (`mirror`), which gives its computing
-time and every call; `replay` puts these on a clock for each rank, with the costs of `network`.
+One process trains for a few steps on a `FakeCommunicator`, which yields its compute time and a
+trace of its communication. `simulate.py` replays that trace on all ranks, with the costs of
+`cost_model.py`.
 """
 
 from __future__ import annotations
@@ -33,116 +34,120 @@ METHODS = {
     "leader": ('exchange.kind="none"', 'sync=[{kind="leader"}]'),
     "qsparse": ('exchange.kind="none"', 'sync=[{kind="qsparse"}]'),
 }
-"""What is compared, by the settings that make it. What the configuration itself has stays."""
+"""The methods to compare, each with the overrides that select it; other settings are kept."""
 WARM_UP = 4
 _LEAST_STEPS = 8
 _NEAR = 4
-"""Times the nodes on which the network was measured."""
+"""A forecast is "near" up to this multiple of the node count on which the network was measured."""
 
 Certainty = Literal["measured", "near", "far", "link as given"]
 
 
 @dataclass(frozen=True)
 class Question:
-    """What is to be planned."""
+    """The node counts and batch sizes for which to forecast a run."""
 
     nodes: Sequence[int]
     ranks_per_node: int
     batches: Sequence[int] = ()
-    """Of all ranks together; none: the configuration's."""
+    """Global batch sizes; empty: the configured one."""
     noise: float | None = None
-    """B_S: a batch of so many samples needs twice the fewest samples."""
+    """The gradient diversity B_S: at that batch size, a run needs twice the minimum of samples."""
 
 
 @dataclass(frozen=True)
 class Forecast:
-    """One method with one batch on so many nodes."""
+    """Predicted time, traffic and memory for one method, batch size and node count."""
 
     nodes: int
     method: str
     batch: int
     step_s: float
     own_s: float
-    """Of a step, what a rank takes with nobody to wait for."""
+    """Compute time of a step on one rank, without waiting for communication."""
     node_bytes: float
-    """What leaves each node in a step, on average."""
+    """Mean bytes that each node sends per step."""
     held_bytes: int
-    """What a rank holds between two steps, without the batch and its activations."""
+    """Memory that a rank holds between steps, excluding the batch and its activations."""
     run_s: float
-    """All steps of the run; with another batch as many as the noise asks for."""
+    """Duration of the whole run; for another batch size, the steps follow from the noise scale."""
     certainty: Certainty
 
     @property
     def node_hours(self) -> float:
+        """The predicted cost of the whole run, in node-hours."""
         return self.nodes * self.run_s / 3600
 
 
 def forecasts(
     config: Path | None,
     settings: Sequence[str],
-    question: Question,
+    request: Question,
     network: Network,
-    refused: Callable[[str], None],
-    together: Callable[[], None] = lambda: None,
+    on_skip: Callable[[str], None],
+    barrier: Callable[[], None] = lambda: None,
 ) -> Iterator[Forecast]:
-    """Local. One after another, as soon as each is known.
+    """Yield a forecast for each node count, batch size and method, as it is computed. Local.
 
     Args:
-        config: A TOML file, None for the built-in run.
-        settings: `table.key=value` texts.
-        question: What to plan.
-        network: What carries the calls.
-        refused: Takes what cannot be done, with the reason.
-        together: Called before each trial: ranks of a node that measure at the same time meet here.
+        config: A TOML file; None for the built-in run.
+        settings: Overrides of the form `section.key=value`.
+        request: The node counts and batch sizes.
+        network: The cost model of the links.
+        on_skip: Called with the reason for each combination that is not possible.
+        barrier: Called before each trial, to synchronize a node's ranks that measure concurrently.
 
     Raises:
-        ConfigError: the configuration is wrong.
-        UsageError: nothing is known of the link between nodes, and there are several.
+        ConfigError: The configuration is invalid.
+        UsageError: Several nodes are requested, but the inter-node link is unknown.
     """
-    if max(question.nodes) > 1 and network.between is None:
+    if max(request.nodes) > 1 and network.between is None:
         raise UsageError(
             "the link between nodes is not known: give --link 25gbit, or --network FILE with what "
             "`mpirun -n 2 --map-by ppr:1:node hpctrain doctor --json` prints on two nodes"
         )
-    own = load(config, settings)
-    if own.run.train.budget:
+    base = load(config, settings)
+    if base.run.train.budget:
         raise ConfigError(
             "train.budget does not say how much is to be learnt; give a length to plan for: --set "
             "train.epochs=10"
         )
-    configured = _method_of(own.run)
-    methods = {configured: own}
+    configured = _method_of(base.run)
+    methods = {configured: base}
     for name, changes in METHODS.items():
         if name != configured:
             try:
                 methods[name] = load(config, [*settings, *changes])
             except ConfigError as error:
-                refused(f"{name}: {error}")
-    for nodes in question.nodes:
-        for batch in question.batches or (own.run.batch.batch_global,):
-            ranks = nodes * question.ranks_per_node
+                on_skip(f"{name}: {error}")
+    for nodes in request.nodes:
+        for batch in request.batches or (base.run.batch.batch_global,):
+            ranks = nodes * request.ranks_per_node
             if batch < ranks:
-                refused(f"{nodes} nodes: a batch of {batch} samples is less than {ranks} ranks")
+                on_skip(f"{nodes} nodes: a batch of {batch} samples is less than {ranks} ranks")
                 continue
             for name, loaded in methods.items():
-                together()
-                yield _forecast(name, loaded, nodes, batch, own.run, question, network)
+                barrier()
+                yield _forecast(name, loaded, nodes, batch, base.run, request, network)
 
 
-def best(found: Sequence[Forecast]) -> list[Forecast]:
-    """The fastest for each number of nodes. Local, pure."""
+def best(results: Sequence[Forecast]) -> list[Forecast]:
+    """Return the forecast with the shortest run time for each node count. Local, pure."""
     by_nodes: dict[int, Forecast] = {}
-    for one in found:
-        if one.nodes not in by_nodes or one.run_s < by_nodes[one.nodes].run_s:
-            by_nodes[one.nodes] = one
+    for fc in results:
+        if fc.nodes not in by_nodes or fc.run_s < by_nodes[fc.nodes].run_s:
+            by_nodes[fc.nodes] = fc
     return [by_nodes[nodes] for nodes in sorted(by_nodes)]
 
 
-def most_useful(found: Sequence[Forecast]) -> int:
-    """So many nodes still do at least half of what the first few do, each. Local, pure."""
-    fastest = best(found)
-    least = min(one.node_hours for one in fastest)
-    return max(one.nodes for one in fastest if one.node_hours <= 2 * least)
+def most_useful(results: Sequence[Forecast]) -> int:
+    """Return the largest node count that costs at most twice the minimum node-hours.
+
+    Local, pure.
+    """
+    fastest = best(results)
+    least = min(fc.node_hours for fc in fastest)
+    return max(fc.nodes for fc in fastest if fc.node_hours <= 2 * least)
 
 
 def _forecast(
@@ -150,42 +155,46 @@ def _forecast(
     loaded: Loaded,
     nodes: int,
     batch: int,
-    own: Run,
-    question: Question,
+    base: Run,
+    request: Question,
     network: Network,
 ) -> Forecast:
+    """Trace a few steps of one method and simulate them on the given number of nodes."""
     trace = CallTrace()
-    mirror = Mirror.of_nodes(nodes, question.ranks_per_node, trace)
-    steps, held, clock = try_steps(as_trial(loaded, batch), mirror, trace)
-    found = replay(steps, trace.calls, mirror.size, network)
+    comm = Mirror.of_nodes(nodes, request.ranks_per_node, trace)
+    steps, held_bytes, clock = try_steps(as_trial(loaded, batch), comm, trace)
+    result = replay(steps, trace.calls, comm.size, network)
     samples = float(clock.total_samples)
-    if question.noise:
-        first = own.batch.batch_global
+    if request.noise:
+        first = base.batch.batch_global
         # With train.steps the trial's total is that of as many steps of `batch`.
-        samples = Clock.of(own.train, clock.samples_per_epoch, first).total_samples
-        samples *= (question.noise + batch) / (question.noise + first)
-    step_s = found.seconds / len(steps)
+        samples = Clock.of(base.train, clock.samples_per_epoch, first).total_samples
+        samples *= (request.noise + batch) / (request.noise + first)
+    step_s = result.seconds / len(steps)
     return Forecast(
         nodes=nodes,
         method=name,
         batch=batch,
         step_s=step_s,
         own_s=sum(step.own_s for step in steps) / len(steps),
-        node_bytes=found.node_bytes / len(steps),
-        held_bytes=held,
+        node_bytes=result.node_bytes / len(steps),
+        held_bytes=held_bytes,
         run_s=step_s * steps_of(samples, clock.samples_per_epoch, batch),
         certainty=_certainty(nodes, network),
     )
 
 
 def steps_of(samples: float, samples_per_epoch: int, batch: int) -> int:
-    """Steps that take so many samples; the last one of an epoch takes what is left. Local, pure."""
+    """Return the steps needed for `samples`, given that epochs end with a short batch.
+
+    Local, pure.
+    """
     epochs, rest = divmod(samples, samples_per_epoch)
     return int(epochs) * math.ceil(samples_per_epoch / batch) + math.ceil(rest / batch)
 
 
 def _certainty(nodes: int, network: Network) -> Certainty:
-    """How far a number of nodes is from what was measured."""
+    """Rate a forecast by how far its node count is from that of the network measurement."""
     if nodes <= max(network.nodes, 1):
         return "measured"
     if not network.nodes:
@@ -196,11 +205,11 @@ def _certainty(nodes: int, network: Network) -> Certainty:
 def try_steps(
     loaded: Loaded, comm: Communicator, trace: CallTrace
 ) -> tuple[list[TracedStep], int, Clock]:
-    """Collective. Train for some steps, of which none is kept; whole periods of [[sync]] rules.
+    """Run and time a few throwaway training steps, covering whole [[sync]] periods. Collective.
 
     Returns:
-        The steps without the first ones; the bytes that a rank holds between two of them; and the
-        run's clock, which knows its length.
+        The traced steps after the warm-up; the bytes that a rank holds between steps; and the
+        run's clock, which knows the run's length.
     """
     periods = [rule.period(0.0) for rule in loaded.run.sync]
     period = max(periods, default=1)
@@ -209,33 +218,33 @@ def try_steps(
     with open_session(loaded, World(comm), Options(dry_run=True)) as session:
         for _ in range(WARM_UP + count):
             first, began_s = len(trace.events), time.perf_counter()
-            decision = session.decide()  # for its cost: the batch is the one that was asked for
+            decision = session.decide()  # only timed: the batch size stays as requested
             batch = session.loader.next(loaded.run.batch.batch_global)
             lr = session.lr_for(batch, decision.gain)
             take_step(session, batch, lr, began_s)
             ended_s = time.perf_counter()
             steps.append(TracedStep(trace.events[first:], threading.get_ident(), began_s, ended_s))
-        held = sum(memory_by_part(session).values())
-        session.watchdog.silence()  # nobody would answer
-        return steps[WARM_UP:], held, session.clock
+        held_bytes = sum(memory_by_part(session).values())
+        session.watchdog.silence()  # there are no other ranks to answer it
+        return steps[WARM_UP:], held_bytes, session.clock
 
 
 def as_trial(loaded: Loaded, batch: int) -> Loaded:
-    """Local. The run as `try_steps` takes it, with so many samples in a batch."""
+    """Return the configuration adapted for trial steps at a fixed global batch size. Local."""
     run = loaded.run
     exchange = run.exchange
-    if hasattr(exchange, "dense_backend"):  # the others need ranks that exist
+    if hasattr(exchange, "dense_backend"):  # the other backends need real ranks
         exchange = exchange.model_copy(update={"dense_backend": "mpi"})
-    tables = {
+    sections = {
         "exchange": exchange,
         "batch": run.batch.starting_with(batch),
         "record": run.record.model_copy(update={"progress": "none"}),
         "train": run.train.model_copy(update={"share_gpus": True}),
         "watchdog": run.watchdog.model_copy(update={"heartbeat_s": 1e6}),
     }
-    return replace(loaded, run=run.model_copy(update=tables))
+    return replace(loaded, run=run.model_copy(update=sections))
 
 
 def _method_of(run: Run) -> str:
-    """What the configuration itself does."""
+    """Return the configured method's name: the first [[sync]] rule, else the exchange."""
     return run.sync[0].kind if run.sync else run.exchange.kind

@@ -1,9 +1,9 @@
-"""Runs a trace over all ranks at once: a clock for each of them, an event for each call.
+"""Simulates a step trace on all ranks, with one clock per rank, to predict the step time.
 
-A call begins when the last rank of its group comes to it and the link is free. Between two calls a
-rank computes as long as the traced one did, more or less: each step of each rank takes its factor
-from the steps that were traced, so that many ranks wait for the slowest of them. Threads beside the
-main one have clocks of their own; the main one waits for them when it next needs a result.
+A call starts when the last rank of its group reaches it and the link is free. Between calls, a rank
+computes for as long as the traced rank did, times a factor sampled from the traced steps; this
+models stragglers. Background threads have their own clocks, and the main thread waits for them when
+it next needs a result.
 """
 
 from __future__ import annotations
@@ -17,59 +17,54 @@ from hpctrain.analysis.plan.communication_trace import Call, Event, Floats
 from hpctrain.analysis.plan.cost_model import Network
 
 _UNUSUAL = 2.0
-"""Times the median: a step that did something else beside, such as a meeting."""
+"""A step this many times slower than the median did extra work, such as a sync round."""
 
 
 @dataclass(frozen=True)
 class TracedStep:
-    """One step of one rank."""
+    """The communication events and the start and end time of one step on one rank."""
 
     events: Sequence[Event]
     main: int
-    """The thread that trains."""
+    """Identifier of the training thread."""
     began_s: float
     ended_s: float
 
     @property
     def own_s(self) -> float:
-        """What it took with nobody to wait for."""
+        """The step's duration without waiting for other ranks, in seconds."""
         return self.ended_s - self.began_s
 
 
 @dataclass(frozen=True)
 class Replayed:
-    """What all steps take together."""
+    """The total time and network traffic of all simulated steps."""
 
     seconds: float
-    """Until the last rank is done."""
+    """Time until the last rank finishes."""
     node_bytes: float
-    """What left each node."""
+    """Bytes sent per node."""
 
 
 def replay(
-    steps: Sequence[TracedStep],
-    calls: Sequence[Call],
-    ranks: int,
-    network: Network,
-    seed: int = 0,
+    steps: Sequence[TracedStep], calls: Sequence[Call], ranks: int, network: Network
 ) -> Replayed:
-    """Local, pure.
+    """Simulate one rank's traced steps on all ranks; return the time and traffic. Local, pure.
 
     Args:
-        steps: In order, of one rank of so many.
-        calls: All that their events name.
-        ranks: How many.
-        network: Carries the calls.
-        seed: Of the ranks' paces.
+        steps: The traced steps, in order.
+        calls: The calls to which their events refer.
+        ranks: The simulated world size.
+        network: The cost model of the links.
     """
-    chance = np.random.default_rng(seed)
-    own_s = np.array([step.own_s for step in steps])
-    paces = own_s / np.median(own_s)
+    rng = np.random.default_rng(0)
+    compute_s = np.array([step.own_s for step in steps])
+    paces = compute_s / np.median(compute_s)
     usual = paces < _UNUSUAL
     clocks_P, done = np.zeros(ranks), dict[int, Floats]()
     sent = 0.0
     for step, pace in zip(steps, paces, strict=True):
-        drawn_P = chance.choice(paces[usual], ranks)
+        drawn_P = rng.choice(paces[usual], ranks)
         pace_P = drawn_P / pace if pace < _UNUSUAL else drawn_P
         clocks_P, node_bytes = _step(step, calls, clocks_P, done, pace_P, network)
         sent += node_bytes
@@ -84,30 +79,33 @@ def _step(
     pace_P: Floats,
     network: Network,
 ) -> tuple[Floats, float]:
-    """The clocks after one step, and what left each node. `done`: when each call is complete."""
+    """Simulate one step; return the ranks' clocks after it and the bytes sent per node.
+
+    `done` maps each call to its completion times, and is updated in place.
+    """
     main_P, at_s = clocks_P, step.began_s
     threads: dict[int, tuple[Floats, float]] = {}
     free_P = clocks_P
     sent = 0.0
     for event in step.events:
-        here_P = main_P + (event.wall_s - at_s) * pace_P
+        now_P = main_P + (event.wall_s - at_s) * pace_P
         if event.thread == step.main:
-            main_P, at_s = here_P, event.wall_s
+            main_P, at_s = now_P, event.wall_s
         else:
-            own_P, busy_s = threads.get(event.thread, (here_P, event.cpu_s))
-            here_P = np.maximum(here_P, own_P + (event.cpu_s - busy_s) * pace_P)
+            thread_P, busy_s = threads.get(event.thread, (now_P, event.cpu_s))
+            now_P = np.maximum(now_P, thread_P + (event.cpu_s - busy_s) * pace_P)
         if event.begins:
             call = calls[event.call]
             cost = network.cost(call)
-            begins_P = call.groups.latest(np.maximum(here_P, free_P))
+            begins_P = call.groups.latest(np.maximum(now_P, free_P))
             done[event.call] = begins_P + cost.seconds
             free_P = np.maximum(free_P, begins_P + cost.link_s)
             sent += cost.node_bytes
         elif event.call in done:
-            here_P = np.maximum(here_P, done[event.call])
+            now_P = np.maximum(now_P, done[event.call])
             if event.thread == step.main:
-                main_P = np.maximum.reduce([here_P, *(own_P for own_P, _ in threads.values())])
+                main_P = np.maximum.reduce([now_P, *(thread_P for thread_P, _ in threads.values())])
         if event.thread != step.main:
-            threads[event.thread] = here_P, event.cpu_s
+            threads[event.thread] = now_P, event.cpu_s
     main_P = main_P + (step.ended_s - at_s) * pace_P
-    return np.maximum.reduce([main_P, *(own_P for own_P, _ in threads.values())]), sent
+    return np.maximum.reduce([main_P, *(thread_P for thread_P, _ in threads.values())]), sent

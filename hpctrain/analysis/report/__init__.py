@@ -1,1 +1,1 @@
-"""What runs recorded, as a page for people and as a table in the terminal."""
+"""Reports on the metrics of runs: an HTML page, a terminal table, and CSV or JSON rows."""

@@ -22,7 +22,7 @@ _STATISTICS = {
 
 
 def sync_titles(names: Iterable[str]) -> dict[str, str]:
-    """Return a title for each RULE.NAME, such as "0_leader.leader_score". Local.
+    """Return a chart title for each sync metric name, such as "0_leader.leader_score". Local.
 
     A title names its rule if there are several.
     """

@@ -1,4 +1,4 @@
-"""Charts as SVG that takes its colours from the page, by matplotlib."""
+"""Draws line charts with matplotlib as inline SVG whose colours come from the page's CSS."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 BUCKETS = 240
-"""Places along an axis: more than a small chart shows."""
+"""Maximum number of points per line, which exceeds a small chart's resolution."""
 COLOURS = 8
-"""Of lines; the page names them --line-0 and so on."""
+"""Number of line colours; the page defines them as --line-0 and so on."""
 _DASHES = ("-", (0, (6, 2)), (0, (2, 1.5)))
-"""Of the first 8 lines, the next and the others: the page's solid, dashed and dotted."""
+"""Line styles of the first 8 lines, the next 8 and the rest: solid, dashed and dotted."""
 _SMOOTHED = 15
-"""A smoothed line is the mean over so many parts of its length, and has at least two of each."""
+"""The moving average spans 1/N of a line, and needs a line of at least 2 N points."""
 _INK, _RULE = "#010101", "#020202"
 _LINES = [f"#0303{number:02x}" for number in range(COLOURS)]
 _PAGE = {_INK: "var(--soft)", _RULE: "var(--rule)"} | {
@@ -34,16 +34,16 @@ _ids = count()
 
 @dataclass(frozen=True)
 class Curve:
-    """One line of a chart.
+    """The data and style of one line in a chart.
 
     Attributes:
-        x, y: (n,) float64; points with NaN are left out.
-        colour: Number of its colour.
-        low, high: (n,) a band around it, such as an interval.
-        dashed: For what was measured, beside what was chosen.
-        noisy: Whether a smoothed line is there too, for the page to show instead.
-        marks: Places along x that a thin line shows.
-        labels: Whether y numbers things, such as replicas; they are drawn as separate points.
+        x, y: (n,) float64; points with NaN are skipped.
+        colour: The index of its colour.
+        low, high: (n,) bounds of a band around it, such as a confidence interval.
+        dashed: Draw it dashed, to set a measured quantity apart from a chosen one.
+        noisy: Also draw a smoothed line, which the page can show instead.
+        marks: Positions on the x axis to mark with a thin vertical line.
+        labels: The y values are identifiers, such as replicas, and are drawn as separate points.
     """
 
     x: np.ndarray
@@ -58,10 +58,12 @@ class Curve:
 
 
 def thinned(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-    """(x, mean, least, most) of at most `BUCKETS` parts of the axis: no peak is lost. Local, pure.
+    """Reduce a line to (x, mean, min, max) over at most `MAX_POINTS` buckets. Local, pure.
+
+    The minima and maxima preserve peaks.
 
     Args:
-        x: (n,) not falling.
+        x: (n,) non-decreasing.
         y: (n,).
     """
     if len(x) <= BUCKETS:
@@ -75,17 +77,17 @@ def thinned(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.nd
 
 
 def smoothed(y: np.ndarray) -> np.ndarray:
-    """(n,) the mean of each value's surroundings, a fifteenth of the line. Local, pure."""
+    """Return the centered moving average of `y` over a fifteenth of its length. Local, pure."""
     weights = np.ones(2 * (len(y) // (2 * _SMOOTHED)) + 1)
     return np.convolve(y, weights, "same") / np.convolve(np.ones(len(y)), weights, "same")
 
 
-def chart(curves: Sequence[Curve], across: str, *, log: int = 0) -> str:
-    """An <svg> element without text of the user's. Local.
+def chart(curves: Sequence[Curve], x_label: str, *, log: int = 0) -> str:
+    """Render curves as an inline <svg> element that contains no user-supplied text. Local.
 
     Args:
         curves: At least one.
-        across: What the horizontal axis counts.
+        x_label: The label of the horizontal axis.
         log: Base of a logarithmic vertical axis, 2 or 10; 0: it is linear.
 
     Raises:
@@ -114,7 +116,7 @@ def chart(curves: Sequence[Curve], across: str, *, log: int = 0) -> str:
             axes.yaxis.set_major_locator(LogLocator(log, between))
             axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
             axes.yaxis.set_minor_formatter(NullFormatter())
-        axes.set_xlabel(across, color=_INK)
+        axes.set_xlabel(x_label, color=_INK)
         axes.tick_params(colors=_INK, length=0, which="both")
         axes.spines[["top", "right", "left"]].set_visible(False)
         axes.spines["bottom"].set_color(_RULE)
@@ -127,8 +129,9 @@ def chart(curves: Sequence[Curve], across: str, *, log: int = 0) -> str:
 
 
 def _draw(axes: Axes, curve: Curve) -> None:
-    there = np.isfinite(curve.x) & np.isfinite(curve.y)
-    x, y = curve.x[there], curve.y[there]
+    """Plot one curve with its band, marks and optional smoothed line."""
+    finite = np.isfinite(curve.x) & np.isfinite(curve.y)
+    x, y = curve.x[finite], curve.y[finite]
     if not len(x):
         return
     colour = _LINES[curve.colour % COLOURS]
@@ -137,30 +140,32 @@ def _draw(axes: Axes, curve: Curve) -> None:
     if curve.labels:
         # A mean of labels means nothing: keep each label once per part of the axis.
         part = np.floor((x - x[0]) * BUCKETS / (np.ptp(x) or 1.0))
-        kept = np.unique(np.stack([part, y]), axis=1, return_index=True)[1]
-        axes.plot(x[kept], y[kept], linestyle="none", marker="o", markersize=3, color=colour)
+        rows = np.unique(np.stack([part, y]), axis=1, return_index=True)[1]
+        axes.plot(x[rows], y[rows], linestyle="none", marker="o", markersize=3, color=colour)
         return
-    at, mean, least, most = thinned(x, y)
+    at, mean, lower, upper = thinned(x, y)
     if curve.low is not None and curve.high is not None:
-        low, high = curve.low[there], curve.high[there]
-        _, _, least, _ = thinned(x, np.where(np.isfinite(low), low, y))
-        _, _, _, most = thinned(x, np.where(np.isfinite(high), high, y))
-    if (least < most).any():
-        axes.fill_between(at, least, most, color=colour, alpha=0.25, linewidth=0, gid="raw")
-    few = "o" if len(at) < 12 else None
+        low, high = curve.low[finite], curve.high[finite]
+        _, _, lower, _ = thinned(x, np.where(np.isfinite(low), low, y))
+        _, _, _, upper = thinned(x, np.where(np.isfinite(high), high, y))
+    if (lower < upper).any():
+        axes.fill_between(at, lower, upper, color=colour, alpha=0.25, linewidth=0, gid="raw")
+    marker = "o" if len(at) < 12 else None
     kind = "--" if curve.dashed else _DASHES[min(curve.colour // COLOURS, len(_DASHES) - 1)]
-    look: dict[str, Any] = {"linestyle": kind, "color": colour, "linewidth": 1.5}
-    axes.plot(at, mean, marker=few, markersize=3.5, gid="raw", **look)
+    style: dict[str, Any] = {"linestyle": kind, "color": colour, "linewidth": 1.5}
+    axes.plot(at, mean, marker=marker, markersize=3.5, gid="raw", **style)
     if curve.noisy and len(at) >= 2 * _SMOOTHED:
-        axes.plot(at, smoothed(mean), gid="smooth", **look)
+        axes.plot(at, smoothed(mean), gid="smooth", **style)
 
 
 def _without(text: str, start: str, end: str) -> str:
+    """Remove every span from `start` to `end`, including both delimiters, from the text."""
     first, *parts = text.split(start)
     return first + "".join(part.partition(end)[2] for part in parts)
 
 
 def _for_the_page(svg: str) -> str:
+    """Minify matplotlib's SVG, make its ids unique, and map its colours to CSS variables."""
     svg = svg[svg.index("<svg") :]
     svg = _without(_without(svg, "<metadata>", "</metadata>"), "<!--", "-->")
     svg = re.sub(r'^<svg [^>]*?viewBox="([^"]*)"[^>]*>', r'<svg viewBox="\1">', svg)
@@ -170,6 +175,6 @@ def _for_the_page(svg: str) -> str:
     svg = re.sub(r' id="([^"]*)"', lambda m: f' id="s{number}-{m[1]}"' if m[1] in used else "", svg)
     svg = re.sub(r'(url\(#|href="#)', rf"\1s{number}-", svg)
     svg = re.sub(r' d="[^"]*"', lambda path: re.sub(r"(\.\d{2})\d+", r"\1", path[0]), svg)
-    for given, named in _PAGE.items():
-        svg = svg.replace(given, named)
+    for colour, variable in _PAGE.items():
+        svg = svg.replace(colour, variable)
     return svg.replace("xlink:href", "href").strip()

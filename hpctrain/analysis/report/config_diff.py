@@ -1,4 +1,4 @@
-"""What runs were trained with, attempt by attempt, and in which of these settings they differ."""
+"""Reads the settings of each attempt of a run, and finds those that differ between runs."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from hpctrain.units import UNKNOWN
 
 Settings = dict[str, Any]
 _SECRET = re.compile("token|secret|passw|key", re.IGNORECASE)
-"""Options of a script whose values stay out of tables that people send on."""
+"""Matches script options that may be secrets; reports are shared, so they omit these."""
 
 
 def settings_of(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
-    """By attempt what a run was trained with. Local.
+    """Return the settings with which each attempt of a run was trained. Local.
 
-    The keys of its configuration, such as "lr.base"; of a script's own run the options that it was
-    started with, such as "--lr"; and "ranks".
+    These are its config keys, such as "lr.base", or for a custom training loop its command-line
+    options, such as "--lr"; and "ranks".
 
     Args:
-        run: Its folder.
-        attempts: Those that are asked for.
+        run: The run folder.
+        attempts: The attempt numbers to look up.
     """
     known = {
         last: _configured(path, text) for last, path, text in _versions(run / "config.toml")
@@ -40,76 +40,77 @@ def settings_of(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
     return {number: _at(number, known) | _at(number, ranks) for number in attempts}
 
 
-def differing(told: Sequence[Settings]) -> list[str]:
-    """Keys in which settings differ, in the order of the tables. Local, pure.
+def differing(configs: Sequence[Settings]) -> list[str]:
+    """Return the keys whose values differ among the settings, in config order. Local, pure.
 
-    A key that only some of them have counts where their table is of the same `kind`: else it
-    belongs to another method.
+    A key that only some have counts only if its section has the same `kind` in the others;
+    otherwise it belongs to another method.
     """
-    keys = dict.fromkeys(key for one in told for key in one)
-    return [key for key in keys if of_a_step(key) and _differs(key, told)]
+    keys = dict.fromkeys(key for config in configs for key in config)
+    return [key for key in keys if of_a_step(key) and _differs(key, configs)]
 
 
 def shown_setting(value: object) -> str:
-    """A value as it stands in a table: 6 for 6.0, text without quotes. Local, pure."""
+    """Format a setting for a table cell: 6 for 6.0, and text without quotes. Local, pure."""
     if value is None or isinstance(value, str):
         return value or UNKNOWN
     return toml_value(value).removesuffix(".0")
 
 
-def _differs(key: str, told: Sequence[Settings]) -> bool:
-    if len({shown_setting(one[key]) for one in told if key in one}) > 1:
+def _differs(key: str, configs: Sequence[Settings]) -> bool:
+    """Return True if a key has different values, or is missing from a run of the same method."""
+    if len({shown_setting(config[key]) for config in configs if key in config}) > 1:
         return True
-    table, _, name = key.rpartition(".")
+    section, _, name = key.rpartition(".")
 
-    def method(one: Settings) -> tuple[bool, object]:
-        configured = "seed" in one  # else a script's own run
-        return configured, None if name == "kind" else one.get(f"{table}.kind")
+    def method(config: Settings) -> tuple[bool, object]:
+        configured = "seed" in config  # false for a custom training loop
+        return configured, None if name == "kind" else config.get(f"{section}.kind")
 
-    having = {method(one) for one in told if key in one}
-    return any(key not in one and method(one) in having for one in told)
+    having = {method(config) for config in configs if key in config}
+    return any(key not in config and method(config) in having for config in configs)
 
 
 def _versions(path: Path) -> Iterator[tuple[float, Path, str]]:
-    """The last attempt that a file was true for, where it lies, and its text; oldest first."""
-    kept = {
+    """Yield (last attempt it applies to, path, text) for each version of a file, oldest first."""
+    archived = {
         int(number): other
         for other in path.parent.glob(f"{path.stem}.attempt-*{path.suffix}")
         if (number := other.stem.rpartition("-")[2]).isdecimal()
     }
-    for last, one in [*sorted(kept.items()), (inf, path)]:
+    for last, file in [*sorted(archived.items()), (inf, path)]:
         try:
-            yield last, one, text_of(one)
-        except (FileNotFoundError, ConfigError):  # a colleague's env.json is theirs alone
+            yield last, file, text_of(file)
+        except (FileNotFoundError, ConfigError):  # another user's env.json is not readable
             continue
 
 
 def _at(attempt: int, known: Mapping[float, Settings]) -> Settings:
-    return next((found for last, found in known.items() if attempt <= last), {})
+    return next((values for last, values in known.items() if attempt <= last), {})
 
 
 def _configured(path: Path, text: str) -> Settings:
-    """With the defaults of the release that wrote it, which this one knows.
+    """Parse a run's config.toml into flat settings, with the defaults of its release.
 
-    A run folder may be another person's: what its configuration calls is not loaded.
+    The folder may be another user's, so functions that the configuration names are not imported.
     """
     try:
-        told = dict(leaves(parse(text, str(path))))
+        flat = dict(leaves(parse(text, str(path))))
     except ConfigError:
         return {}
-    calls = any(isinstance(value, str) and re.match(PATTERN, value) for value in told.values())
+    calls = any(isinstance(value, str) and re.match(PATTERN, value) for value in flat.values())
     if calls or text.startswith(signed("")):  # the latter has all keys
-        return told
+        return flat
     run = trained_with(path.parent, "" if path.name == "config.toml" else text)
-    return told if run is None else settings(run)
+    return flat if run is None else settings(run)
 
 
 def _environment(text: str) -> Settings:
     try:
-        found = json.loads(text)
+        content = json.loads(text)
     except (ValueError, RecursionError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return content if isinstance(content, dict) else {}
 
 
 def _ranks(text: str) -> Settings:
@@ -118,27 +119,31 @@ def _ranks(text: str) -> Settings:
 
 
 def _arguments(text: str) -> Settings:
-    """`--lr 0.1 --fast x` as {"--lr": 0.1, "--fast": "x"}; what has no name is numbered."""
-    words = _environment(text).get("command")
-    found: Settings = {}
+    """Parse the script's command line: `--lr 0.1 --fast x` gives {"--lr": 0.1, "--fast": "x"}.
+
+    Positional arguments are numbered.
+    """
+    argv = _environment(text).get("command")
+    parsed: Settings = {}
     name = ""
-    for word in map(str, words[1:] if isinstance(words, list) else ()):
-        option, equals, value = word.partition("=")
-        if word.startswith("-") and not _is_number(word):
-            found[option] = value if equals else True
+    for arg in map(str, argv[1:] if isinstance(argv, list) else ()):
+        option, equals, value = arg.partition("=")
+        if arg.startswith("-") and not _is_number(arg):
+            parsed[option] = value if equals else True
             name = "" if equals else option
         elif name:
-            found[name], name = word, ""
+            parsed[name], name = arg, ""
         else:
-            found[f"argument {sum(key.startswith('argument') for key in found) + 1}"] = word
-    return {key: _typed(value) for key, value in found.items() if not _SECRET.search(key)}
+            parsed[f"argument {sum(key.startswith('argument') for key in parsed) + 1}"] = arg
+    return {key: _typed(value) for key, value in parsed.items() if not _SECRET.search(key)}
 
 
-def _is_number(word: str) -> bool:
-    return isinstance(_typed(word), float | int)
+def _is_number(arg: str) -> bool:
+    return isinstance(_typed(arg), float | int)
 
 
 def _typed(value: object) -> object:
+    """Convert a value to int or float if it parses as one; else return it unchanged."""
     for kind in (int, float):
         try:
             return value if isinstance(value, bool) else kind(str(value))

@@ -1,4 +1,4 @@
-"""Runs as plain rows, for a figure: `hpctrain.read`, and the files of `hpctrain report`."""
+"""Exports run metrics as flat rows, for `hpctrain.read` and for CSV and JSON reports."""
 
 from __future__ import annotations
 
@@ -30,48 +30,47 @@ _PLACES = ("epoch", "samples", "seconds", "gigabytes")
 def read(
     runs: str | os.PathLike[str] | Iterable[str | os.PathLike[str]], *, each: Each = "evaluation"
 ) -> list[Row]:
-    """What runs recorded, as rows for pandas or plain Python. Local; runs may still be under way.
+    """Return the metrics of one or more runs as rows for pandas or plain Python. Local.
 
         rows = pandas.DataFrame(hpctrain.read("runs/*"))
         rows.set_index("step").groupby("run").held_out_loss.plot(legend=True)
 
-    All rows have the same keys, and None where a run does not know a value: "run", the settings in
-    which these runs differ (such as "lr.base"; of a script its options, such as "--lr"), "step",
-    "epoch", "samples", "seconds" of training, "gigabytes" sent, "lr", "batch_global",
-    "training_loss", "held_out_loss", the same of accuracy and rmse, and numbers of one's own.
-    Settings that changed on the way are those of the row's step.
+    The runs may still be in progress. All rows have the same keys, with None for unknown values:
+    "run", the settings in which the runs differ (such as "lr.base", or a script's options, such as
+    "--lr"), "step", "epoch", "samples", "seconds" of training, "gigabytes" sent, "lr",
+    "batch_global", "training_loss", "held_out_loss", likewise for accuracy and rmse, and custom
+    metrics. A setting that changed during a run has its value at the row's step.
 
     Args:
         runs: A run folder, a folder of runs, a pattern such as "runs/*", or several of them.
-        each: What has a row: "evaluation", or "step" for all that was recorded. Of a loop of one's
-            own an evaluation is a step at which all numbers of one's own were recorded. A run
-            without any has a row for each recorded step. The training loss of a row is the mean
-            since the row before, as are numbers that a loop recorded.
+        each: "evaluation" for one row per evaluation, or "step" for one per logged step. In a
+            custom training loop, an evaluation is a step at which all custom metrics were logged.
+            A run without evaluations has one row per logged step. A row's training loss and
+            custom training metrics are means since the previous row.
 
     Raises:
-        UsageError: there is no such run; names runs nearby.
-        NewerFormat: a newer hpctrain wrote one.
+        UsageError: There is no such run; the message lists nearby runs.
+        NewerFormat: A newer hpctrain wrote one of the runs.
     """
     each = known_each(each)
-    given = [runs] if isinstance(runs, str | os.PathLike) else runs
-    return rows_of(load_histories(recorded_runs(given)[0]), each)
+    paths = [runs] if isinstance(runs, str | os.PathLike) else runs
+    return rows_of(load_histories(recorded_runs(paths)[0]), each)
 
 
 def known_each(text: str) -> Each:
-    """What may have a row. Local, pure.
+    """Validate the `each` option of `read`: "evaluation" or "step". Local, pure.
 
     Raises:
-        UsageError: another word; names those that there are.
+        UsageError: It is another word.
     """
-    for one in get_args(Each):
-        if text == one:
-            return cast(Each, one)
+    if text in get_args(Each):
+        return cast(Each, text)
     raise UsageError(f'each = "{text}": write {" or ".join(get_args(Each))}')
 
 
 def rows_of(histories: Sequence[History], each: Each) -> list[Row]:
-    """See `read`. Local, pure."""
-    keys = differing([told for history in histories for told in history.settings.values()])
+    """Convert run histories to rows with common keys, one per evaluation or step. Local, pure."""
+    keys = differing([config for history in histories for config in history.settings.values()])
     rows = [row for history in histories for row in _rows(history, keys, each)]
     known = {name for row in rows for name, value in row.items() if value is not None}
     names = [name for name in dict.fromkeys(name for row in rows for name in row) if name in known]
@@ -79,7 +78,7 @@ def rows_of(histories: Sequence[History], each: Each) -> list[Row]:
 
 
 def as_csv(rows: Sequence[Row]) -> str:
-    """Return the rows under a header line; unknown is empty, and text is never a formula. Local."""
+    """Format rows as CSV with a header; None is empty, and formulas are escaped. Local."""
     text = StringIO()
     writer = csv.writer(text, lineterminator="\n")
     for cells in (rows[0] if rows else (), *(row.values() for row in rows)):
@@ -88,16 +87,17 @@ def as_csv(rows: Sequence[Row]) -> str:
 
 
 def as_json(rows: Sequence[Row]) -> str:
-    """A list with an object for each row, one a line; unknown is null. Local, pure."""
+    """Format rows as a JSON array with one object per line. Local, pure."""
     return "[\n" + ",\n".join(json.dumps(row) for row in rows) + "\n]\n"
 
 
 def _rows(history: History, keys: Sequence[str], each: Each) -> list[Row]:
+    """Return one run's rows, with its metrics aligned to the evaluation or logged steps."""
     steps, evaluations = history.steps, history.evaluations
     at = np.unique(evaluations["step"])
     if history.recorded and not len(at):
-        of_each = (at[np.isfinite(values)] for at, values in history.recorded.values())
-        at = np.unique(reduce(np.intersect1d, of_each))
+        logged = (at[np.isfinite(values)] for at, values in history.recorded.values())
+        at = np.unique(reduce(np.intersect1d, logged))
     if each == "step" or not len(at):
         at = np.union1d(at, steps["step"])
     if not len(at):
@@ -107,39 +107,42 @@ def _rows(history: History, keys: Sequence[str], each: Each) -> list[Row]:
         last = np.searchsorted(steps["step"], at, side="right").clip(1) - 1
         columns |= {name: np.interp(at, steps["step"], steps[name]) for name in _PLACES}
         columns |= {name: steps[name][last] for name in ("lr", "batch_global")}
-        of_row = np.searchsorted(at, steps["step"])
+        row_of = np.searchsorted(at, steps["step"])
         for name in ("loss", "accuracy"):
-            columns[f"training_{name}"] = _means(steps[name], of_row, len(at))
+            columns[f"training_{name}"] = _means(steps[name], row_of, len(at))
     else:
         last = np.zeros(len(at), int)
-    where = np.searchsorted(at, evaluations["step"])
+    eval_rows = np.searchsorted(at, evaluations["step"])
     for name in _PLACES:
         known = np.isfinite(evaluations[name])
-        columns[name][where[known]] = evaluations[name][known]
+        columns[name][eval_rows[known]] = evaluations[name][known]
     for name in history.metrics:
         column = np.full(len(at), np.nan)
-        column[where] = evaluations[name]
+        column[eval_rows] = evaluations[name]
         columns[f"held_out_{name}" if name in MEASURED else name] = column
     for name, (recorded_at, values) in history.recorded.items():
-        taken = name in columns or name in ("run", *keys)
+        clashes = name in columns or name in ("run", *keys)
         means = _means(values, np.searchsorted(at, recorded_at), len(at))
-        columns[f"metrics.{name}" if taken else name] = means
+        columns[f"metrics.{name}" if clashes else name] = means
     attempts = steps["attempt"][last] if len(steps["step"]) else last + 1
-    told = [history.settings.get(int(one) if isfinite(one) else 1, {}) for one in attempts]
+    configs = [history.settings.get(int(n) if isfinite(n) else 1, {}) for n in attempts]
     lists = {name: _values(name, column) for name, column in columns.items()}
     return [
         {"run": history.name}
-        | {key: _plain(told[row].get(key)) for key in keys}
+        | {key: _plain(configs[row].get(key)) for key in keys}
         | {name: values[row] for name, values in lists.items()}
         for row in range(len(at))
     ]
 
 
-def _means(values: np.ndarray, of_row: np.ndarray, n_rows: int) -> np.ndarray:
-    """(n_rows,) the mean of the known values of each row; NaN without one. `of_row` may exceed."""
-    known = np.isfinite(values) & (of_row < n_rows)
-    sums = np.bincount(of_row[known], values[known], n_rows)
-    counts = np.bincount(of_row[known], minlength=n_rows)
+def _means(values: np.ndarray, row_of: np.ndarray, n_rows: int) -> np.ndarray:
+    """Return the mean of the finite values assigned to each row, or NaN; shape (n_rows,).
+
+    Values whose row index is n_rows or more are ignored.
+    """
+    known = np.isfinite(values) & (row_of < n_rows)
+    sums = np.bincount(row_of[known], values[known], n_rows)
+    counts = np.bincount(row_of[known], minlength=n_rows)
     return np.where(counts > 0, sums / np.maximum(counts, 1), np.nan)
 
 
@@ -149,5 +152,5 @@ def _values(name: str, column: np.ndarray) -> list[Any]:
 
 
 def _plain(value: object) -> object:
-    """Lists as text: pandas groups by no lists."""
+    """Format lists and dicts as TOML text, because pandas cannot group by them."""
     return toml_value(value) if isinstance(value, list | dict) else value

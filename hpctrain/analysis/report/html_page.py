@@ -1,4 +1,7 @@
-"""One HTML file without scripts or network: charts, tables and settings of one or several runs."""
+"""Renders a self-contained HTML report with the charts, tables and settings of runs.
+
+The page has no scripts and needs no network.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,10 @@ from hpctrain.units import size_unit
 
 STYLE = Path(__file__).with_name("page.css")
 _SAMPLES = 12
-"""Rows in the table behind a chart."""
+"""Number of rows in the data table under a chart."""
 _MOST_MEETINGS, _MOST_NOTES = 12, 40
 MAX_CHARTED, _MAX_ON_ALL_AXES = 24, 4
-"""Of a user's own metrics: how many have a chart, and how many of these one for each axis."""
+"""Limits on custom metrics: how many get a chart, and how many get one for each x axis."""
 _LONG_HEAD = 9
 _NOTHING = np.empty(0)
 _OWN = "own"
@@ -33,12 +36,12 @@ Pick = Callable[[History], Pair]
 
 
 def page(histories: Sequence[History], settings: Sequence[str], by: str = "") -> str:
-    """The whole file. Local.
+    """Render the complete HTML report of one or more runs. Local.
 
     Args:
         histories: At least one run.
-        settings: Text of each run's configuration; may be empty.
-        by: As `compare` takes it.
+        settings: The text of each run's configuration; may be empty.
+        by: The metric by which runs are compared; "" for the default.
 
     Raises:
         BackendError: matplotlib is not installed.
@@ -47,8 +50,8 @@ def page(histories: Sequence[History], settings: Sequence[str], by: str = "") ->
     unit, n_bytes = size_unit(1e9 * max(_most(run, "gigabytes") for run in runs))
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} runs"
     now = datetime.datetime.now().astimezone().strftime("%Y-%m-%d %H:%M %Z")
-    own = _own_metrics(runs, by)
-    meetings = list(dict.fromkeys(name for run in runs for name in run.meetings))
+    custom = _own_metrics(runs, by)
+    sync = list(dict.fromkeys(name for run in runs for name in run.meetings))
     body = [
         f"<header><h1>{escape(title)}</h1><p>Written by hpctrain report, {now}</p></header>",
         _comparison(runs, by),
@@ -56,9 +59,9 @@ def page(histories: Sequence[History], settings: Sequence[str], by: str = "") ->
         _axis_choice(runs, unit),
         *_changes(runs),
         '<section class="charts" aria-label="Charts">',
-        *_charts(runs, unit, 1e9 / n_bytes, own[:MAX_CHARTED], meetings[:_MOST_MEETINGS]),
+        *_charts(runs, (unit, 1e9 / n_bytes), custom[:MAX_CHARTED], sync[:_MOST_MEETINGS]),
         "</section>",
-        *_not_charted([name for name, _ in own[MAX_CHARTED:]], meetings[_MOST_MEETINGS:]),
+        *_not_charted([name for name, _ in custom[MAX_CHARTED:]], sync[_MOST_MEETINGS:]),
         *_times(runs),
         *_notes(runs),
         *(_settings(run, text) for run, text in zip(runs, settings, strict=True) if text),
@@ -73,12 +76,13 @@ def page(histories: Sequence[History], settings: Sequence[str], by: str = "") ->
 
 
 def _key(number: int) -> str:
+    """Return the HTML of a short line in a run's colour and dash style."""
     line = ("solid", "dashed", "dotted")[min(number // COLOURS, 2)]
     return f'<i class="line" style="border-top: .25rem {line} var(--line-{number % COLOURS})"></i>'
 
 
 def _table(heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str) -> str:
-    """Cells are HTML."""
+    """Return an HTML table with row headers; the cells must already be escaped."""
     head = "".join(f'<th scope="col">{text}</th>' for text in heads)
     lines = [
         f'<tr><th scope="row">{row[0]}</th>{"".join(f"<td>{text}</td>" for text in row[1:])}</tr>'
@@ -111,38 +115,39 @@ def _differences(runs: list[History]) -> Iterator[str]:
 
 
 def _in_two_lines(head: str) -> str:
-    """A long heading, such as "steps to loss 0.1" or "optimiser.momentum", as HTML."""
+    """Escape a table heading, and break a long one such as "steps to loss 0.1" in two lines."""
     for cut in (" to ", ".", " "):
-        first, found, rest = head.partition(cut)
-        if found and len(head) > _LONG_HEAD:
+        first, separator, rest = head.partition(cut)
+        if separator and len(head) > _LONG_HEAD:
             return f"{escape((first + cut).strip())}<br>{escape(rest)}"
     return escape(head)
 
 
 def _most(run: History, axis: str) -> float:
-    """0 where that is not known."""
+    """Return the largest value of a run's axis column, or 0 if it is unknown."""
     return float(np.nan_to_num(run.steps[axis]).max(initial=0.0))
 
 
 def _axis_choice(runs: list[History], unit: str) -> str:
+    """Return the HTML controls for the x axis, the log scale and smoothing, with the legend."""
     choices = [
         f'<label><input type="radio" name="axis" id="by-{axis}"'
         f"{' checked' if axis == 'step' else ''}> {title.replace('GB', unit)}</label>"
         for axis, title in AXES.items()
         if axis == "step" or any(_most(run, axis) for run in runs)
     ]
-    looks = [
+    toggles = [
         f'<label><input type="checkbox" id="{name}"> {text}</label>'
         for name, text in (("log", "logarithmic losses"), ("smooth", "smooth lines"))
     ]
     return (
         f'<div class="choices"><fieldset><legend>Against</legend>{"".join(choices)}</fieldset>'
-        f'<fieldset aria-label="Lines">{"".join(looks)}</fieldset>{_legend(runs)}</div>'
+        f'<fieldset aria-label="Lines">{"".join(toggles)}</fieldset>{_legend(runs)}</div>'
     )
 
 
 def _legend(runs: list[History]) -> str:
-    """Stays in sight beside the charts; more runs than colours would hide them."""
+    """Return the sticky legend of run names; "" for one run or for more runs than colours."""
     if not 1 < len(runs) <= COLOURS:
         return ""
     names = "".join(f"<li>{_key(n)}{escape(run.name)}</li>" for n, run in enumerate(runs))
@@ -150,51 +155,51 @@ def _legend(runs: list[History]) -> str:
 
 
 def _changes(runs: list[History]) -> Iterator[str]:
-    """What the dotted lines in the charts stand for."""
+    """Yield an HTML paragraph for each change of settings, which charts mark with dotted lines."""
     for number, run in enumerate(runs):
         for _, text in run.changes:
             yield f"<p>{_key(number)}{escape(run.name)}, dotted line: {escape(text)}</p>"
 
 
 def _own_metrics(runs: list[History], by: str) -> list[tuple[str, bool]]:
-    """Return the user's metrics as (name, whether it is held out); those that rank runs first."""
+    """Return the custom metrics as (name, is_held_out), with those that rank the runs first."""
     names = [(name, False) for run in runs for name in run.recorded]
     names += [(name, True) for run in runs for name in run.metrics if name not in MEASURED]
     first = {name.removeprefix("-") for name in (by, *(run.keep_best for run in runs))}
     return sorted(dict.fromkeys(names), key=lambda metric: metric[0] not in first)
 
 
-def _not_charted(own: Sequence[str], meetings: Sequence[str]) -> Iterator[str]:
-    if own:
+def _not_charted(custom: Sequence[str], sync: Sequence[str]) -> Iterator[str]:
+    if custom:
         yield (
             f"<p>The first {MAX_CHARTED} of your metrics have a chart. Not drawn: "
-            f"{escape(listed(own))}. <code>--by NAME</code> draws one of them, and "
+            f"{escape(listed(custom))}. <code>--by NAME</code> draws one of them, and "
             "<code>--out FILE.csv</code> has all values.</p>"
         )
-    if meetings:
-        yield f"<p>Not drawn, but in metrics.jsonl: {escape(listed(meetings))}.</p>"
+    if sync:
+        yield f"<p>Not drawn, but in metrics.jsonl: {escape(listed(sync))}.</p>"
 
 
 def _charts(
     runs: list[History],
-    unit: str,
-    factor: float,
-    own: Sequence[tuple[str, bool]],
-    meetings: Sequence[str],
+    sent: tuple[str, float],
+    custom: Sequence[tuple[str, bool]],
+    sync: list[str],
 ) -> Iterator[str]:
-    sent = (unit, factor)
+    """Yield the HTML of all charts: losses, custom metrics, speed, traffic and sync metrics."""
+    unit, factor = sent
     yield from _by_axis(runs, "Training loss", "loss", lambda run: run.steps, sent)
     if not any("accuracy" in run.metrics for run in runs):
         yield from _by_axis(runs, "Training accuracy", "accuracy", lambda run: run.steps, sent)
     for name in MEASURED:
         yield from _by_axis(runs, f"Held-out {name}", name, lambda run: run.evaluations, sent)
-    for position, (name, is_held_out) in enumerate(own):
+    for position, (name, is_held_out) in enumerate(custom):
         title = f"{'Held-out' if is_held_out else 'Recorded'} {name}"
-        of = partial(_own_columns, name, is_held_out)
+        source = partial(_own_columns, name, is_held_out)
         if position < _MAX_ON_ALL_AXES:
-            yield from _by_axis(runs, title, _OWN, of, sent)
+            yield from _by_axis(runs, title, _OWN, source, sent)
         else:
-            yield from _figure(title, runs, partial(_against_steps, of), "steps", noisy=True)
+            yield from _figure(title, runs, partial(_against_steps, source), "steps", noisy=True)
     yield from _figure("Learning rate", runs, _column("lr"), "steps")
     yield from _batch(runs)
     yield from _figure("Samples per second", runs, _column("samples_per_s"), "steps", noisy=True)
@@ -203,7 +208,7 @@ def _charts(
             yield from _figure(f"{unit} sent {name}", runs, _column(scope, factor), "steps")
     if any((run.steps["density"] < 1.0).any() for run in runs):
         yield from _figure("Fraction of the gradient sent", runs, _column("density"), "steps")
-    for name, title in sync_titles(meetings).items():
+    for name, title in sync_titles(sync).items():
         pick = partial(_sync_statistic, name)
         yield from _figure(title, runs, pick, "steps", labels=name.endswith(".leader"))
 
@@ -213,15 +218,15 @@ def _sync_statistic(name: str, run: History) -> Pair:
 
 
 def _own_columns(name: str, is_held_out: bool, run: History) -> Columns:
-    """Return a user's metric with its axes; its name may also be that of one of hpctrain's."""
+    """Return a custom metric with its axes, under a key that no built-in column uses."""
     if is_held_out:
         unknown = np.full(len(run.evaluations["step"]), np.nan)
         return run.evaluations | {_OWN: run.evaluations.get(name, unknown)}
     return run.steps | {_OWN: run.recorded_column(name)}
 
 
-def _against_steps(of: Callable[[History], Columns], run: History) -> Pair:
-    columns = of(run)
+def _against_steps(source: Callable[[History], Columns], run: History) -> Pair:
+    columns = source(run)
     return columns["step"], columns[_OWN]
 
 
@@ -233,29 +238,29 @@ def _by_axis(
     runs: list[History],
     title: str,
     name: str,
-    of: Callable[[History], Columns],
+    source: Callable[[History], Columns],
     sent: tuple[str, float],
 ) -> Iterator[str]:
-    """The same chart against each axis; the page shows the one that is chosen.
+    """Yield one chart of a metric for each x axis; the page shows the selected one.
 
     Args:
-        runs: All of them.
-        title: For people.
-        name: Of the column.
-        of: Where a run has it.
-        sent: Unit of what was sent, and how many of it are a GB.
+        runs: All runs.
+        title: The chart's title.
+        name: The metric's column.
+        source: Returns the columns of a run that include it.
+        sent: The unit of traffic, and how many of it make a GB.
     """
     unit, factor = sent
-    for axis, across in AXES.items():
+    for axis, x_label in AXES.items():
         scale = factor if axis == "gigabytes" else 1.0
 
         def pick(run: History, axis: str = axis, scale: float = scale) -> Pair:
-            columns = of(run)
+            columns = source(run)
             x, y = scale * columns[axis], columns.get(name, _NOTHING)
             known = axis == "step" or np.nan_to_num(x).any()
             return (x, y) if len(y) and known else (_NOTHING, _NOTHING)
 
-        unit_of_axis = across.replace("GB", unit)
+        unit_of_axis = x_label.replace("GB", unit)
         yield from _figure(title, runs, pick, unit_of_axis, axis, scale, noisy=True)
 
 
@@ -263,50 +268,42 @@ def _figure(
     title: str,
     runs: list[History],
     pick: Pick,
-    across: str,
+    x_label: str,
     axis: str = "",
     scale: float = 1.0,
     *,
     noisy: bool = False,
     labels: bool = False,
 ) -> Iterator[str]:
-    """A chart with its numbers; nothing where no run has any.
+    """Yield a chart with its data table as HTML, or nothing if no run has values.
 
     Args:
-        runs: All of them.
-        title: For people.
-        pick: A run's numbers.
-        across: What the horizontal axis counts.
-        axis: One of `AXES` where the page has the chart for each of them.
-        scale: Of that axis.
-        noisy: Whether the page can show smooth lines instead.
-        labels: As in `Curve`.
+        title: The chart's title.
+        runs: All runs.
+        pick: Returns a run's (x, y) values.
+        x_label: The label of the horizontal axis.
+        axis: The key in `AXES`, if the page has this chart once per axis.
+        scale: The unit conversion factor of that axis.
+        noisy: Also draw smoothed lines, which the page can show instead.
+        labels: The y values are identifiers; see `Curve`.
     """
-    pairs = [pick(run) for run in runs]
-    curves = [
-        Curve(
-            x,
-            y,
-            number,
-            marks=[scale * at for at in run.changed_at(axis or "step")],
-            noisy=noisy,
-            labels=labels,
-        )
-        for number, (run, (x, y)) in enumerate(zip(runs, pairs, strict=True))
-    ]
+    curves = []
+    for number, run in enumerate(runs):
+        marks = [scale * at for at in run.changed_at(axis or "step")]
+        curves.append(Curve(*pick(run), number, marks=marks, noisy=noisy, labels=labels))
     shown = [curve for curve in curves if np.isfinite(curve.y).any()]
     if not shown:
         return
-    drawn = chart(shown, across)
+    svg = chart(shown, x_label)
     if axis and "accuracy" not in title and _spans_scales(shown):
-        log = chart(shown, across, log=10)
-        drawn = f'<div class="linear">{drawn}</div><div class="log">{log}</div>'
-    numbers = _numbers([runs[curve.colour] for curve in shown], shown, across)
-    yield _framed(title, drawn, _said(runs, shown), numbers, axis)
+        log = chart(shown, x_label, log=10)
+        svg = f'<div class="linear">{svg}</div><div class="log">{log}</div>'
+    numbers = _numbers([runs[curve.colour] for curve in shown], shown, x_label)
+    yield _framed(title, svg, _said(runs, shown), numbers, axis)
 
 
 def _spans_scales(curves: Sequence[Curve]) -> bool:
-    """Whether a logarithmic axis shows more: all is above 0, and some is much more than other."""
+    """Return True if all values are positive and span at least a factor of 4."""
     y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
     return bool(y.min() > 0 and y.max() >= 4 * y.min())
 
@@ -328,17 +325,16 @@ def _batch(runs: list[History]) -> Iterator[str]:
             changes = noise = True
     if changes:
         title = "Batch size, and gradient diversity (dashed)" if noise else "Batch size"
-        whole = [curve for curve in curves if not curve.dashed]
-        numbers = _numbers([runs[curve.colour] for curve in whole], whole, "steps")
+        solid = [curve for curve in curves if not curve.dashed]
+        numbers = _numbers([runs[curve.colour] for curve in solid], solid, "steps")
         y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
         wide = bool(y.max() >= 4 * y.min())  # less has no tick on an axis of powers of 2
-        yield _framed(
-            title, chart(curves, "steps", log=2 if wide else 0), _said(runs, whole), numbers, ""
-        )
+        svg = chart(curves, "steps", log=2 if wide else 0)
+        yield _framed(title, svg, _said(runs, solid), numbers, "")
 
 
 def _said(runs: list[History], curves: Sequence[Curve]) -> str:
-    """The chart for people who do not see it."""
+    """Return a chart's text for screen readers: each run's first, last and extreme values."""
     parts = []
     for curve in curves:
         y = curve.y[np.isfinite(curve.y)]
@@ -349,38 +345,40 @@ def _said(runs: list[History], curves: Sequence[Curve]) -> str:
     return "; ".join(parts)
 
 
-def _numbers(runs: Sequence[History], curves: Sequence[Curve], across: str) -> str:
+def _numbers(runs: Sequence[History], curves: Sequence[Curve], x_label: str) -> str:
+    """Return an HTML table of evenly spaced points from each curve."""
     rows = []
     for run, curve in zip(runs, curves, strict=True):
-        there = np.flatnonzero(np.isfinite(curve.y) & np.isfinite(curve.x))
-        chosen = there[np.unique(np.linspace(0, len(there) - 1, _SAMPLES).astype(int))]
-        for row in chosen:
+        finite = np.flatnonzero(np.isfinite(curve.y) & np.isfinite(curve.x))
+        for row in finite[np.unique(np.linspace(0, len(finite) - 1, _SAMPLES).astype(int))]:
             rows.append([escape(run.name), figure(curve.x[row]), figure(curve.y[row])])
-    return _table(["run", escape(across), "value"], rows, "Numbers of this chart")
+    return _table(["run", escape(x_label), "value"], rows, "Numbers of this chart")
 
 
-def _framed(title: str, drawn: str, said: str, numbers: str, axis: str) -> str:
+def _framed(title: str, svg: str, alt_text: str, numbers: str, axis: str) -> str:
+    """Wrap a chart's SVG in a <figure> with a caption, alt text and a collapsible data table."""
     kind = f' class="by by-{axis}"' if axis else ""
-    drawn = drawn.replace("<svg ", f'<svg role="img" aria-label="{escape(said)}" ')
-    more = f"<details><summary>Numbers</summary>{numbers}</details>" if numbers else ""
-    return f"<figure{kind}><figcaption>{escape(title)}</figcaption>{drawn}{more}</figure>"
+    svg = svg.replace("<svg ", f'<svg role="img" aria-label="{escape(alt_text)}" ')
+    details = f"<details><summary>Numbers</summary>{numbers}</details>" if numbers else ""
+    return f"<figure{kind}><figcaption>{escape(title)}</figcaption>{svg}{details}</figure>"
 
 
 def _times(runs: list[History]) -> Iterator[str]:
+    """Yield an HTML section with a bar per run: its time in compute, exchange, sync and input."""
     shares = [(number, run, run.shares()) for number, run in enumerate(runs)]
     known = [entry for entry in shares if entry[2]]
     if not known:
         return
     parts = list(known[0][2])
     yield "<section><h2>Where the time went</h2>"
-    for number, run, found in known:
+    for number, run, fractions in known:
         bar = "".join(
             f'<span class="part-{part}" style="width: {100 * share:.2f}%"></span>'
-            for part, share in found.items()
+            for part, share in fractions.items()
         )
-        told = ", ".join(f"{part} {share:.0%}" for part, share in found.items())
-        yield f"<p>{_key(number)}{escape(run.name)}: {told}</p>"
-        yield f'<div class="bar" role="img" aria-label="{escape(told)}">{bar}</div>'
+        text = ", ".join(f"{part} {share:.0%}" for part, share in fractions.items())
+        yield f"<p>{_key(number)}{escape(run.name)}: {text}</p>"
+        yield f'<div class="bar" role="img" aria-label="{escape(text)}">{bar}</div>'
     legend = "".join(f'<li><i class="key part-{part}"></i>{part}</li>' for part in parts)
     yield f'<ul class="legend">{legend}</ul></section>'
 

@@ -1,4 +1,4 @@
-"""A record of up to a million lines as arrays: parts of a long one are parsed side by side."""
+"""Parses a metrics.jsonl of up to a million lines into arrays, in parallel if it is large."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ STEP_FIELDS = (
 _FIELDS_OF = itemgetter(*STEP_FIELDS)
 _AT_ONCE = 10_000
 _PART_BYTES = 64 << 20
-"""Below twice that another process costs more than it brings."""
+"""Minimum bytes per process; below that, starting a process costs more than it saves."""
 _MOST_PROCESSES = 4
-"""A login node has other people."""
+"""Upper limit on parser processes, because login nodes are shared."""
 
 
 Series = dict[str, tuple["array[float]", "array[float]"]]
@@ -36,16 +36,16 @@ Series = dict[str, tuple["array[float]", "array[float]"]]
 
 @dataclass
 class Recorded:
-    """What lines say.
+    """The parsed contents of a metrics.jsonl, grouped by kind of row.
 
     Attributes:
-        steps: Of the step lines, pieces (n, len(STEP_FIELDS)) float64; NaN where one lacks a field.
-        meetings: RULE.NAME -> steps and values.
-        metrics: What a script gave to `record`: name -> steps and values.
-        evaluations: Their lines.
-        totals: The lines with which attempts ended.
-        notes: (step, text).
-        changes: Those notes that tell of changed settings.
+        steps: The step rows, in chunks (n, len(STEP_FIELDS)) float64; NaN for a missing field.
+        sync_metrics: (steps, values) of each [[sync]] statistic, by RULE.NAME.
+        metrics: (steps, values) of each metric that a custom loop passed to `record`.
+        evaluations: The evaluation rows.
+        totals: The rows written at the end of each attempt.
+        notes: (step, text) of each note.
+        changes: The notes that report changed settings.
     """
 
     steps: list[np.ndarray] = field(default_factory=list)
@@ -57,21 +57,21 @@ class Recorded:
     changes: list[tuple[int, str]] = field(default_factory=list)
 
     def extend(self, later: Recorded) -> None:
-        """Take in the part of the record that follows. Local."""
+        """Append the metrics parsed from the next part of the file. Local."""
         self.steps += later.steps
         self.evaluations += later.evaluations
         self.totals += later.totals
         self.notes += later.notes
         self.changes += later.changes
-        for mine, others in ((self.meetings, later.meetings), (self.metrics, later.metrics)):
-            for name, (steps, values) in others.items():
-                known = mine.setdefault(name, (array("d"), array("d")))
+        for ours, theirs in ((self.meetings, later.meetings), (self.metrics, later.metrics)):
+            for name, (steps, values) in theirs.items():
+                known = ours.setdefault(name, (array("d"), array("d")))
                 known[0].extend(steps)
                 known[1].extend(values)
 
 
 def read_record(path: Path) -> Recorded:
-    """All whole lines of a record. Local.
+    """Parse all complete lines of a metrics.jsonl, using several processes if it is large. Local.
 
     Raises:
         OSError: the file cannot be read.
@@ -89,9 +89,9 @@ def read_record(path: Path) -> Recorded:
 
 
 def helpers(count: int) -> ProcessPoolExecutor:
-    """So many processes for parts of the work, which end with this one, however it ends. Local."""
-    clean = multiprocessing.get_context("spawn")
-    return ProcessPoolExecutor(count, mp_context=clean, initializer=_end_with_parent)
+    """Return a pool of spawned processes that exit whenever this process does. Local."""
+    context = multiprocessing.get_context("spawn")
+    return ProcessPoolExecutor(count, mp_context=context, initializer=_end_with_parent)
 
 
 def _end_with_parent() -> None:
@@ -106,50 +106,50 @@ def _end_with_parent() -> None:
 
 
 def number(value: object) -> float:
-    """NaN for what is none. Local, pure."""
+    """Convert a JSON value to float, or to NaN if it is not a usable number. Local, pure."""
     return float(value) if isinstance(value, int | float) and abs(value) < 1e300 else nan
 
 
 def _read_part(path: Path, start: int, stop: int) -> Recorded:
-    """The lines that begin in [start, stop)."""
-    found, rows = Recorded(), []
+    """Parse the metrics rows that begin in the byte range [start, stop)."""
+    parsed, rows = Recorded(), []
     with open(path, "rb") as file:
         file.seek(max(start - 1, 0))
         lines = read_lines(file)
-        at = start - 1 + len(next(lines, b"")) if start else 0
+        offset = start - 1 + len(next(lines, b"")) if start else 0
         for raw in lines:
-            if at >= stop:
+            if offset >= stop:
                 break
-            at += len(raw)
-            line = parse(raw)
-            kind = None if line is None else line.get("kind")
-            if line is None:
+            offset += len(raw)
+            if (line := parse(raw)) is None:
                 continue
+            kind = line.get("kind")
             if kind == "step":
                 rows.append(_fields_of(line))
                 if len(rows) == _AT_ONCE:
-                    found.steps.append(_packed(rows))
+                    parsed.steps.append(_packed(rows))
                     rows = []
-                _add(found.meetings, line, "sync")
-                _add(found.metrics, line, "metrics")
+                _add(parsed.meetings, line, "sync")
+                _add(parsed.metrics, line, "metrics")
             elif (line := checked(line)) is None:
                 continue
             elif kind == "eval":
-                found.evaluations.append(line)
+                parsed.evaluations.append(line)
             elif kind == "totals":
-                found.totals.append(line)
+                parsed.totals.append(line)
             elif kind == "note":
                 note = int(line.get("step") or 0), str(line.get("text"))
-                found.notes.append(note)
+                parsed.notes.append(note)
                 if line.get("settings"):
-                    found.changes.append(note)
-    found.steps.append(_packed(rows))
-    return found
+                    parsed.changes.append(note)
+    parsed.steps.append(_packed(rows))
+    return parsed
 
 
 def _add(series: Series, line: Line, name: str) -> None:
-    told = line.get(name)
-    for key, value in told.items() if isinstance(told, dict) else ():
+    """Append the step and value of each entry in the row's `name` dict to its series."""
+    entries = line.get(name)
+    for key, value in entries.items() if isinstance(entries, dict) else ():
         steps, values = series.setdefault(key, (array("d"), array("d")))
         steps.append(number(line.get("step")))
         values.append(number(value))
@@ -158,7 +158,7 @@ def _add(series: Series, line: Line, name: str) -> None:
 def _fields_of(line: Line) -> tuple[object, ...]:
     try:
         values: tuple[object, ...] = _FIELDS_OF(line)
-    except KeyError:  # a loop of one's own records less
+    except KeyError:  # a custom training loop logs fewer fields
         return tuple(line.get(name) for name in STEP_FIELDS)
     return values
 

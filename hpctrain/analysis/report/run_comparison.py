@@ -1,4 +1,4 @@
-"""The table that compares runs, for the terminal and for the page."""
+"""Builds the table that compares runs, for the terminal and for the HTML report."""
 
 from __future__ import annotations
 
@@ -18,58 +18,58 @@ from hpctrain.units import UNKNOWN, size_text, time_text
 
 
 def figure(value: float) -> str:
-    """Four digits, or all of a whole number. Local, pure."""
+    """Format a number with four significant digits, or in full if it is an integer. Local, pure."""
     if not isfinite(value):
         return UNKNOWN
     return f"{value:,.0f}" if value == round(value) and abs(value) < 1e12 else f"{value:,.4g}"
 
 
 def measured(name: str, value: float) -> str:
-    """A number of evaluations: an accuracy in per cent. Local, pure."""
+    """Format a metric value for a table, with accuracy as a percentage. Local, pure."""
     return shown(name, value) if name == "accuracy" and isfinite(value) else figure(value)
 
 
-def listed(names: Sequence[str], most: int = 20) -> str:
-    """Return the first names, and how many follow. Local."""
-    more = f" and {len(names) - most:,} more" if len(names) > most else ""
-    return ", ".join(map(one_line, names[:most])) + more
+def listed(names: Sequence[str], limit: int = 20) -> str:
+    """Join the first `limit` names with commas, and append how many more there are. Local."""
+    suffix = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(map(one_line, names[:limit])) + suffix
 
 
 def target_metric(histories: Sequence[History], by: str = "") -> str:
-    """What the runs are compared by: `by`, else what all of them keep the best of, else accuracy.
+    """Return the metric by which runs are compared. Local, pure.
 
-    Where not all have an accuracy it is the loss. Local, pure.
+    That is `by`; else the `evaluate.keep_best` that all runs share; else accuracy if all have one;
+    else the loss.
 
     Raises:
-        UsageError: no run has numbers called `by`; names those that there are.
+        UsageError: No run has the metric `by`; the message lists the available ones.
     """
-    kept = {history.keep_best for history in histories}
+    best = {history.keep_best for history in histories}
     if by:
         names = list(dict.fromkeys(name for h in histories for name in (*h.metrics, *h.recorded)))
         if by.removeprefix("-") not in names:
             raise UsageError(f"--by {by}: these runs have {listed(names) or 'no such numbers'}")
         return by
-    if len(kept) == 1 and all(
-        one.removeprefix("-") in h.metrics for one in kept for h in histories
-    ):
-        return kept.pop()
+    if len(best) == 1 and all(h.keep_best.removeprefix("-") in h.metrics for h in histories):
+        return best.pop()
     return "accuracy" if all("accuracy" in h.metrics for h in histories) else "loss"
 
 
 def compare(
     histories: Sequence[History], by: str = "", *, settings: bool = True
 ) -> tuple[list[str], list[list[str]]]:
-    """Return headings and a row for each run: its name, results, totals, and settings that differ.
+    """Return the headings and one row per run: name, results, totals and differing settings.
 
-    With several runs also what each took to the best value that all of them reached. Local, pure.
+    With several runs, it adds each one's cost to reach the best value that all reached. Local,
+    pure.
 
     Args:
         histories: The runs.
-        by: The number whose value that is, "-f1" where less is better; "": see `target_metric`.
-        settings: Whether the settings are included.
+        by: The metric of that value, such as "-f1" if lower is better; "" for the default.
+        settings: Include the differing settings.
 
     Raises:
-        UsageError: as `target_metric`.
+        UsageError: No run has the metric `by`.
     """
     parts = [_results(histories), _totals(histories)]
     metric = target_metric(histories, by)
@@ -84,18 +84,18 @@ def compare(
 
 
 Part = dict[str, list[str]]
-"""Heading -> what stands there for each run."""
+"""Table columns: one cell per run, by heading."""
 
 
 def differing_settings(histories: Sequence[History]) -> Part:
-    """Return the settings that differ; "0.1 -> 0.01" where a run changed one. Local."""
-    told = [list(history.settings.values()) for history in histories]
-    keys = differing([one for attempts in told for one in attempts])
+    """Return a column for each setting that differs; "0.1 -> 0.01" if it changed mid-run. Local."""
+    configs = [list(history.settings.values()) for history in histories]
+    keys = differing([cfg for attempts in configs for cfg in attempts])
     return {
         key: [
-            " -> ".join(value for value, _ in groupby(shown_setting(one.get(key)) for one in run))
+            " -> ".join(value for value, _ in groupby(shown_setting(cfg.get(key)) for cfg in run))
             or UNKNOWN
-            for run in told
+            for run in configs
         ]
         for key in keys
     }
@@ -105,52 +105,52 @@ def _totals(histories: Sequence[History]) -> Part:
     last = [history.totals for history in histories]
     rates = [totals["samples_per_s"] for totals in last]
     return {
-        "steps": [figure(one["step"]) for one in last],
-        "samples": [figure(one["samples"]) for one in last],
-        "training": [time_text(one["seconds"]) for one in last],
+        "steps": [figure(total["step"]) for total in last],
+        "samples": [figure(total["samples"]) for total in last],
+        "training": [time_text(total["seconds"]) for total in last],
         "samples/s": [figure(round(rate)) if isfinite(rate) else UNKNOWN for rate in rates],
-        "sent": [size_text(1e9 * one["gigabytes"]) for one in last],
+        "sent": [size_text(1e9 * total["gigabytes"]) for total in last],
     }
 
 
 def _results(histories: Sequence[History]) -> Part:
-    """The best of what evaluations gave, and the last of what scripts recorded."""
+    """Return columns with each run's best validation metrics and last custom metrics."""
     metrics = list(dict.fromkeys(name for history in histories for name in history.metrics))
-    wanted = ["-loss", "-rmse", "accuracy", *(history.keep_best for history in histories)]
-    found = {}
+    ranked = ["-loss", "-rmse", "accuracy", *(history.keep_best for history in histories)]
+    columns = {}
     for name in metrics:
-        least = f"-{name}" in wanted
-        head = f"{'best' if least or name in wanted else 'highest'} {name}"
-        found[head] = [measured(name, h.extreme(name, smallest=least)) for h in histories]
-    for name in [] if metrics else ["loss", "accuracy"]:  # else of the held-out set
+        smallest = f"-{name}" in ranked
+        head = f"{'best' if smallest or name in ranked else 'highest'} {name}"
+        columns[head] = [measured(name, h.extreme(name, smallest=smallest)) for h in histories]
+    for name in [] if metrics else ["loss", "accuracy"]:  # only without validation metrics
         last = [last_known(h.steps[name]) for h in histories]
         if any(map(isfinite, last)):
-            found[f"last {name}"] = [measured(name, value) for value in last]
+            columns[f"last {name}"] = [measured(name, value) for value in last]
     for name in dict.fromkeys(name for history in histories for name in history.recorded):
         last = [last_known(h.recorded[name][1]) if name in h.recorded else nan for h in histories]
-        found[f"last {name}"] = [measured(name, value) for value in last]
-    return found
+        columns[f"last {name}"] = [measured(name, value) for value in last]
+    return columns
 
 
 def _costs(histories: Sequence[History], metric: str, target: float) -> Part:
-    """What each run took to a value."""
+    """Return columns with the steps, time and traffic that each run needed to reach a target."""
     name = metric.removeprefix("-")
-    there = [history.reached(metric, target) or {} for history in histories]
+    costs = [history.reached(metric, target) or {} for history in histories]
     to = f"to {name} {measured(name, target)}"
     return {
-        f"steps {to}": [figure(one.get("step", nan)) for one in there],
-        f"time {to}": [time_text(one.get("seconds", nan)) for one in there],
-        f"sent {to}": [size_text(1e9 * one.get("gigabytes", nan)) for one in there],
+        f"steps {to}": [figure(cost.get("step", nan)) for cost in costs],
+        f"time {to}": [time_text(cost.get("seconds", nan)) for cost in costs],
+        f"sent {to}": [size_text(1e9 * cost.get("gigabytes", nan)) for cost in costs],
     }
 
 
 def as_text(heads: list[str], rows: list[list[str]], width: int | None = None) -> str:
-    """The table in lines that fit: a column for each run, or a line where that is shorter. Local.
+    """Format the comparison table for a terminal, transposed if that takes fewer lines. Local.
 
     Args:
-        heads: Of `compare`.
-        rows: Of `compare`.
-        width: In characters; None: that of the terminal.
+        heads: The column headings.
+        rows: One row of cells per run.
+        width: The line width in characters; None: that of the terminal.
     """
     width = width or shutil.get_terminal_size().columns
     by_run = _blocks([heads, *rows], width)
@@ -158,31 +158,31 @@ def as_text(heads: list[str], rows: list[list[str]], width: int | None = None) -
         return "\n".join(by_run)
     columns = dict(zip(heads, zip(*rows, strict=True), strict=True))
     same = {head: cells[0] for head, cells in columns.items() if len(set(cells)) == 1}
-    told = [f"{head} {cell}" for head, cell in same.items() if cell != UNKNOWN]
+    common = [f"{head} {cell}" for head, cell in same.items() if cell != UNKNOWN]
     titled = [_titled(head, cells) for head, cells in columns.items() if head not in same]
-    most = max(map(len, titled))
-    by_line = _blocks([[""] * (most - len(column)) + column for column in titled], width)
-    if told:
-        by_line += ["", *textwrap.wrap(f"all runs: {', '.join(told)}", width)]
+    height = max(map(len, titled))
+    by_line = _blocks([[""] * (height - len(column)) + column for column in titled], width)
+    if common:
+        by_line += ["", *textwrap.wrap(f"all runs: {', '.join(common)}", width)]
     return "\n".join(by_run if len(by_run) <= len(by_line) else by_line)
 
 
 def _titled(head: str, cells: Sequence[str]) -> list[str]:
-    """A column below its heading, which takes several lines where the cells are short."""
-    words = re.sub(r"\.(?=[a-z])", ". ", head).split()
-    width = max(map(len, [*words, *cells]))
+    """Return a column's cells under its heading, which is wrapped to the column's width."""
+    tokens = re.sub(r"\.(?=[a-z])", ". ", head).split()
+    width = max(map(len, [*tokens, *cells]))
     lines = [""]
-    for word in words:
+    for token in tokens:
         between = "" if lines[-1].endswith(".") or not lines[-1] else " "
-        if len(lines[-1] + between + word) <= width:
-            lines[-1] += between + word
+        if len(lines[-1] + between + token) <= width:
+            lines[-1] += between + token
         else:
-            lines.append(word)
+            lines.append(token)
     return [*lines, *cells]
 
 
 def _blocks(columns: Sequence[Sequence[str]], width: int) -> list[str]:
-    """Lines with as many columns as fit, the first one always; below a blank line the others."""
+    """Lay out columns in blocks that fit `width`, repeating the first column in each block."""
     first, *others = [[c.rjust(max(map(len, column))) for c in column] for column in columns]
     first = [cell.strip().ljust(len(cell)) for cell in first]
     lines: list[str] = []

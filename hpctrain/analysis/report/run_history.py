@@ -1,8 +1,8 @@
-"""A run's record as columns, with what follows from them: seconds, bytes, places to compare at.
+"""Loads a run's metrics as columns, and derives its cumulative time, traffic and totals.
 
-The numbers come from metrics.jsonl and batch_plan.jsonl, so a run that goes on, was killed or has
-damaged lines has a history too. Times are of training alone: evaluations, waits in the queue and
-lost steps are not in them.
+The values come from metrics.jsonl and batch_plan.jsonl, so runs that are in progress, were killed
+or have corrupt lines work too. Times cover training only: they exclude evaluations, time in the
+queue and lost steps.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from hpctrain.runs.metrics.run_totals import SUMMED
 
 PARTS = ("compute", "exchange", "sync", "input")
 AXES = {"step": "steps", "samples": "samples", "seconds": "seconds", "gigabytes": "GB sent"}
-"""Column -> what a run can be looked at against."""
+"""The columns that can serve as a chart's x axis, with their labels."""
 PLACES = (*AXES, "epoch")
-"""Columns that say where an evaluation was made."""
+"""The columns that locate an evaluation within a run."""
 
 Columns = dict[str, np.ndarray]
 Pair = tuple[np.ndarray, np.ndarray]
@@ -35,21 +35,21 @@ Pair = tuple[np.ndarray, np.ndarray]
 
 @dataclass(frozen=True)
 class History:
-    """What one run recorded.
+    """The logged metrics, notes and settings of one run, as columns.
 
     Attributes:
-        name: Of its folder.
-        steps: By field, (n,) float64; NaN where a line lacks it. Also "seconds", "gigabytes",
-            "intra" and "inter" (GB), each the sum up to there.
-        evaluations: The `PLACES`, and every number that evaluations gave.
-        meetings: RULE.NAME -> (steps, values) of the [[sync]] rules.
-        recorded: What a script gave to `record`, by name: (steps, values).
-        notes: (step, text).
-        changes: Those notes that tell from which step on settings are others.
-        settings: Of each attempt that has lines, in order; see `settings_of`.
-        totals: Of the whole run: the `AXES`, the `SUMMED` fields, and "samples_per_s"; NaN if
-            unknown. They equal the figures of the run's closing summary.
-        plan: (steps done, batch size from there on) of the batch policy's decisions.
+        name: The name of the run folder.
+        steps: The step rows by field, (n,) float64; NaN for a missing value. Also the cumulative
+            "seconds", "gigabytes", "intra" and "inter" (GB).
+        evaluations: The `POSITION_COLUMNS` and all validation metrics.
+        sync_metrics: (steps, values) of each [[sync]] statistic, by RULE.NAME.
+        recorded: (steps, values) of each metric that a custom loop passed to `record`.
+        notes: (step, text) of each note.
+        changes: The notes that report changed settings.
+        settings: The settings of each attempt that has rows, in order.
+        totals: The run's `AXES`, `SUMMED` fields and "samples_per_s"; NaN if unknown. They equal
+            the figures of the run's closing summary.
+        plan: (steps done, batch size from then on) for each decision of the batch policy.
     """
 
     name: str
@@ -65,17 +65,17 @@ class History:
 
     @property
     def keep_best(self) -> str:
-        """`evaluate.keep_best` of its configuration, or ""."""
+        """The run's `evaluate.keep_best` setting, or "" if it has none."""
         last = list(self.settings.values())[-1:]
         return str(last[0].get("evaluate.keep_best", "")) if last else ""
 
     @property
     def metrics(self) -> list[str]:
-        """The numbers that its evaluations gave."""
+        """The names of the run's validation metrics."""
         return [name for name in self.evaluations if name not in PLACES]
 
     def extreme(self, metric: str, *, smallest: bool) -> float:
-        """The smallest or largest value of a number; NaN without one. `metric` may be missing."""
+        """Return a metric's minimum or maximum over the run; NaN if it has no finite value."""
         values = self._numbers(metric)[1]
         values = values[np.isfinite(values)]
         if not len(values):
@@ -83,21 +83,24 @@ class History:
         return float(values.min() if smallest else values.max())
 
     def reached(self, metric: str, target: float) -> dict[str, float] | None:
-        """Where a number first was at `target`, on each axis; None where it never was.
+        """Return the step, samples, time and traffic at which a metric first met `target`.
 
         Args:
-            metric: Of evaluations, or recorded by a script; see `least_is_best`.
-            target: The value.
+            metric: A validation or custom metric; see `lower_is_better`.
+            target: The value to reach.
+
+        Returns:
+            The value on each of the `AXES`, or None if the target was never reached.
         """
         columns, values = self._numbers(metric)
-        there = values <= target if least_is_best(metric) else values >= target
-        if not there.any():
+        hits = values <= target if least_is_best(metric) else values >= target
+        if not hits.any():
             return None
-        first = int(np.argmax(there))
+        first = int(np.argmax(hits))
         return {axis: float(columns[axis][first]) for axis in AXES}
 
     def _numbers(self, metric: str) -> tuple[Columns, np.ndarray]:
-        """Columns with the places, and the values there."""
+        """Return a validation or custom metric's position columns and its values."""
         name = metric.removeprefix("-")
         if name in self.evaluations:
             return self.evaluations, self.evaluations[name]
@@ -112,70 +115,71 @@ class History:
         return column
 
     def planned_batch(self) -> np.ndarray:
-        """Return the batch size of each step line, ignoring the short last step of an epoch. Local.
+        """Return the batch size of each step row, ignoring the short last step of an epoch. Local.
 
-        A script has no plan: there a smaller batch that ends an epoch counts as the one before.
+        A custom loop has no batch plan, so there a smaller batch that ends an epoch counts as the
+        size before it.
         """
-        steps, taken = self.steps, self.steps["batch_global"]
+        steps, actual = self.steps, self.steps["batch_global"]
         if self.plan:
             after, sizes = np.array(self.plan).T
             planned = sizes[(np.searchsorted(after, steps["step"]) - 1).clip(0)]
-            return np.where(steps["step"] > after[0], planned, taken)
+            return np.where(steps["step"] > after[0], planned, actual)
         is_fixed = {settings.get("batch.kind") for settings in self.settings.values()} == {"fixed"}
         may_be_short = is_fixed | (steps["epoch"] % 1 == 0) & (steps["epoch"] > 0)
-        planned = np.array(taken)
+        planned = np.array(actual)
         for row in np.flatnonzero(may_be_short[1:]) + 1:
-            planned[row] = np.fmax(taken[row], planned[row - 1])
+            planned[row] = np.fmax(actual[row], planned[row - 1])
         return planned
 
     def changed_at(self, axis: str) -> list[float]:
-        """Where settings changed, on one of the `AXES`."""
+        """Return the positions on the given x axis at which the run's settings changed."""
         if not len(self.steps["step"]):
             return []
         at = [step for step, _ in self.changes]
         return [float(x) for x in np.interp(at, self.steps["step"], self.steps[axis])]
 
     def shares(self) -> dict[str, float]:
-        """Where the time went: parts of a step, and what is left, as fractions of 1."""
+        """Return the fraction of step time spent in compute, exchange, sync, input and other."""
         total, parts = self.totals["step_s"], [self.totals[f"{part}_s"] for part in PARTS]
-        if not total > 0 or not any(map(isfinite, parts)):  # a custom loop has the whole alone
+        if not total > 0 or not any(map(isfinite, parts)):  # a custom loop logs only the total
             return {}
-        found = dict(zip(PARTS, (np.nan_to_num(parts) / total).tolist(), strict=True))
-        return found | {"other": max(0.0, 1.0 - sum(found.values()))}
+        fractions = dict(zip(PARTS, (np.nan_to_num(parts) / total).tolist(), strict=True))
+        return fractions | {"other": max(0.0, 1.0 - sum(fractions.values()))}
 
 
 def load_history(run: Path) -> History:
-    """Read the record of a run folder. Local.
+    """Load a run folder's metrics and settings. Local.
 
     Raises:
-        UsageError: there is no record; names runs nearby.
-        NewerFormat: a newer hpctrain wrote it.
+        UsageError: The folder has no metrics.jsonl; the message lists nearby runs.
+        NewerFormat: A newer hpctrain wrote it.
     """
-    record = run / "metrics.jsonl"
-    if not record.is_file():
-        raise UsageError(f"{run}: no run with a record; {nearby(run)}")
-    require_known(record, record.name)
-    found = read_record(record)
-    whole = np.concatenate(found.steps)
-    steps = {name: whole[:, place] for place, name in enumerate(STEP_FIELDS)}
-    sums = _running_sums(steps, found.totals)
+    path = run / "metrics.jsonl"
+    if not path.is_file():
+        raise UsageError(f"{run}: no run with a metrics.jsonl; {nearby(run)}")
+    require_known(path, path.name)
+    parsed = read_record(path)
+    rows = np.concatenate(parsed.steps)
+    steps = {name: rows[:, column] for column, name in enumerate(STEP_FIELDS)}
+    sums = _running_sums(steps, parsed.totals)
     steps |= _axes(sums)
     return History(
         run.resolve().name,
         steps,
-        _evaluations(found.evaluations, steps),
-        _as_arrays(found.meetings),
-        _as_arrays(found.metrics),
-        found.notes,
-        found.changes,
+        _evaluations(parsed.evaluations, steps),
+        _as_arrays(parsed.meetings),
+        _as_arrays(parsed.metrics),
+        parsed.notes,
+        parsed.changes,
         settings_of(run, _attempts(steps["attempt"])),
-        _totals(steps | sums, found.totals),
+        _totals(steps | sums, parsed.totals),
         _read_plan(run / "batch_plan.jsonl"),
     )
 
 
 def load_histories(runs: Sequence[Path]) -> list[History]:
-    """Those of several runs, by names that tell them apart. Local.
+    """Load the metrics of several run folders, and give the runs distinct names. Local.
 
     Raises:
         UsageError, NewerFormat: as `load_history`.
@@ -201,13 +205,13 @@ def _read_plan(path: Path) -> list[tuple[int, float]]:
     return []
 
 
-def _attempts(told: np.ndarray) -> list[int]:
-    """Those that have lines; a run without any has one all the same."""
-    return [int(one) for one in np.unique(told[np.isfinite(told)])] or [1]
+def _attempts(column: np.ndarray) -> list[int]:
+    """Return the attempt numbers that occur in the step rows, or [1] if there are none."""
+    return [int(number) for number in np.unique(column[np.isfinite(column)])] or [1]
 
 
 def _new_steps(step: np.ndarray) -> np.ndarray:
-    """(n,) how many steps each line stands for."""
+    """Return the number of training steps that each logged row covers; shape (n,)."""
     return np.diff(step, prepend=0.0).clip(min=0.0)
 
 
@@ -219,9 +223,9 @@ def _running_sums(steps: Columns, totals: Sequence[Line]) -> Columns:
     weights = _new_steps(steps["step"])
     means = {name: steps[name] for name in SUMMED}
     if not np.isfinite(means["step_s"]).any():  # an older script has only the time of each line
-        gone = np.diff(steps["time_s"], prepend=nan)
+        elapsed = np.diff(steps["time_s"], prepend=nan)
         same = np.diff(steps["attempt"], prepend=nan) == 0
-        means["step_s"] = np.where(same, gone, nan) / np.maximum(weights, 1.0)
+        means["step_s"] = np.where(same, elapsed, nan) / np.maximum(weights, 1.0)
     sums = {}
     for name in SUMMED:
         added, start, before = means[name] * weights, 0, 0.0
@@ -243,7 +247,7 @@ def _axes(sums: Columns) -> Columns:
 
 
 def _totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
-    """Return `History.totals`: those of the last attempt's end, unless step lines follow it."""
+    """Return the run's totals from its last totals row, or from later step rows if any."""
     totals = {name: last_known(sums[name]) for name in ("step", "samples", *SUMMED)}
     last = lines[-1] if lines else {}
     if last and not totals["step"] > last["step"]:
@@ -257,36 +261,39 @@ def _totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float]:
 
 
 def _sum_up_to(values: np.ndarray) -> np.ndarray:
-    """(n,) NaN where nothing at all is known."""
+    """Return the cumulative sum with NaN counted as 0; all NaN if no value is finite."""
     known = np.isfinite(values)
     return np.cumsum(np.where(known, values, 0.0)) if known.any() else np.full(len(values), nan)
 
 
 def _evaluations(lines: list[Line], steps: Columns) -> Columns:
+    """Return the evaluation rows as columns, interpolating positions that they lack."""
     at = np.array([number(line.get("step")) for line in lines])
-    found: Columns = {"step": at}
+    columns: Columns = {"step": at}
     for axis in PLACES[1:]:
-        told = np.array([number(line.get(axis)) for line in lines])
+        logged = np.array([number(line.get(axis)) for line in lines])
         if len(steps["step"]):
-            told = np.where(np.isfinite(told), told, np.interp(at, steps["step"], steps[axis]))
-        found[axis] = told
+            logged = np.where(
+                np.isfinite(logged), logged, np.interp(at, steps["step"], steps[axis])
+            )
+        columns[axis] = logged
     named = [{name: line.get(name) for name in MEASURED} for line in lines]
     for numbers, line in zip(named, lines, strict=True):
         numbers |= line.get("metrics") or {}
     for name in dict.fromkeys(name for numbers in named for name in numbers):
         values = np.array([number(numbers.get(name)) for numbers in named])
         if np.isfinite(values).any():
-            found[f"metrics.{name}" if name in PLACES else str(name)] = values
-    return found
+            columns[f"metrics.{name}" if name in PLACES else str(name)] = values
+    return columns
 
 
 def least_is_best(metric: str) -> bool:
-    """Whether less is better: of "-f1", as `evaluate.keep_best` writes it, and of losses. Local."""
+    """Return True for metrics to minimize: loss, rmse, and names with a leading "-". Local."""
     return metric.startswith("-") or metric in ("loss", "rmse")
 
 
 def common_target(histories: Sequence[History], metric: str) -> float:
-    """The best value of a number that all runs reached which have it; NaN for fewer than two."""
+    """Return the best value of a metric that all runs with it reached; NaN for fewer than two."""
     least = least_is_best(metric)
     bests = [history.extreme(metric, smallest=least) for history in histories]
     known = [best for best in bests if isfinite(best)]

@@ -1,4 +1,4 @@
-"""Arrays in files: NumPy's .npy and .npz, and HDF5."""
+"""Opens input and target arrays stored in NumPy (.npy, .npz) or HDF5 files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HDF5 = (".h5", ".hdf5", ".hdf", ".he5", ".nc")
 def open_arrays(
     root: str, inputs: str, targets: str, test_inputs: str, test_targets: str
 ) -> tuple[Rows, Rows | None]:
-    """The data sets for training and evaluations. Local.
+    """Open the array files and return (training set, validation set or None). Local.
 
     Raises:
         DataError: a file or array is missing or holds no numbers, or two differ in length.
@@ -32,9 +32,10 @@ def open_arrays(
 
 
 def _rows(root: str, inputs: str, targets: str, prefix: str) -> Rows:
-    wanted = ((inputs, "inputs"), (targets, "targets"))
-    found = [_array(root, name, prefix + key) for name, key in wanted]
-    for array, (name, _) in zip(found, wanted, strict=True):
+    """Open and validate the input and target arrays of one split."""
+    names = ((inputs, "inputs"), (targets, "targets"))
+    arrays = [_array(root, name, prefix + key) for name, key in names]
+    for array, (name, _) in zip(arrays, names, strict=True):
         if array.dtype.kind not in "biufc":
             raise DataError(f"{name} is an array of {array.dtype}; it must hold numbers")
         if not array.shape:
@@ -44,32 +45,29 @@ def _rows(root: str, inputs: str, targets: str, prefix: str) -> Rows:
                 f"{name} is an array of {array.dtype}, which torch does not know; save it as "
                 'float64: array.astype("float64")'
             )
-    if len(found[0]) != len(found[1]):
+    if len(arrays[0]) != len(arrays[1]):
         raise DataError(
-            f"{inputs} has {len(found[0]):,} rows and {targets} {len(found[1]):,}: they must be of "
-            "the same samples"
+            f"{inputs} has {len(arrays[0]):,} rows and {targets} {len(arrays[1]):,}: they must be "
+            "of the same samples"
         )
-    return Rows(*found)
-
-
-def _find(root: str, file: str, key: str) -> Path:
-    return Root.of(root).find(f"the array of data.{key}", [file], key=key)
+    return Rows(*arrays)
 
 
 def _array(root: str, name: str, key: str) -> Any:
-    file, _, inside = name.partition(":")
-    path = _find(root, file, key)
+    """Open the array FILE or FILE:NAME, memory-mapped where the format allows."""
+    file, _, member = name.partition(":")
+    path = Root.of(root).find(f"the array of data.{key}", [file], key=key)
     require_regular(path)
     if path.suffix not in HDF5:
         _require_numpy(path)
     try:
         if path.suffix in HDF5:
-            return _inside(_hdf5(path), inside, path, key)
+            return _inside(_hdf5(path), member, path, key)
         loaded = np.load(path, mmap_mode="r", allow_pickle=False)
         if path.suffix != ".npz":
             return loaded
         with loaded:
-            return _inside(loaded, inside, path, key)
+            return _inside(loaded, member, path, key)
     except HpctrainError:
         raise
     except Exception as error:  # NumPy reads a header as Python text, and h5py raises what it likes
@@ -81,13 +79,14 @@ def _array(root: str, name: str, key: str) -> Any:
         raise DataError(f"{path}: cannot be read as arrays: {error}") from None
 
 
-def _inside(holder: Any, name: str, path: Path, key: str) -> Any:
-    if name not in holder or not hasattr(found := holder[name], "shape"):
-        names = ", ".join(list(holder)[:10])
+def _inside(archive: Any, name: str, path: Path, key: str) -> Any:
+    """Return the named array of an .npz or HDF5 file, or raise with the names that exist."""
+    if name not in archive or not hasattr(array := archive[name], "shape"):
+        names = ", ".join(list(archive)[:10])
         raise DataError(
             f'{path}: no array "{name}"; write data.{key} = "{path.name}:NAME" with one of {names}'
         )
-    return found
+    return array
 
 
 def _hdf5(path: Path) -> Any:
@@ -95,12 +94,12 @@ def _hdf5(path: Path) -> Any:
         import h5py
     except ImportError:
         raise BackendError(f"{path}: needs h5py: pip install h5py") from None
-    # Nobody writes there, and some file systems know no locks.
+    # The file is only read, and some file systems do not support locks.
     return h5py.File(path, "r", locking=False)
 
 
 def _require_numpy(path: Path) -> None:
-    """NumPy takes all that it does not know for a pickle, which may be a program."""
+    """Check that a file is .npy or .npz: NumPy treats any other file as an unsafe pickle."""
     try:
         with open(path, "rb") as file:
             start = file.read(6)

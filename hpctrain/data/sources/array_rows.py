@@ -1,4 +1,4 @@
-"""Rows of arrays that stay in their files, as a data set."""
+"""A map-style dataset that reads rows on demand from NumPy or HDF5 arrays on disk."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hpctrain.data.file_io import require_whole
 
 
 class Rows:
-    """Pairs of rows of two arrays, of NumPy or HDF5."""
+    """A map-style dataset of (input row, target row) pairs from two NumPy or HDF5 arrays."""
 
     def __init__(self, inputs: Any, targets: Any) -> None:
         self._inputs = inputs
@@ -26,15 +26,15 @@ class Rows:
         return _native(self._inputs[row]), _native(self.targets[row])
 
     def batch(self, rows: Sequence[int]) -> tuple[Tensor, Tensor]:
-        """The pairs of these rows, read at once: that takes a tenth of the time. Local."""
+        """Read several rows in one indexing call, about 10 times faster than singly. Local."""
         require_whole(self._inputs)
         require_whole(self.targets)
-        ordered, places = np.unique(rows, return_inverse=True)  # as HDF5 wants them
-        inputs, targets = (_native(part[ordered])[places] for part in (self._inputs, self.targets))
+        ordered, inverse = np.unique(rows, return_inverse=True)  # HDF5 needs sorted indices
+        inputs, targets = (_native(a[ordered])[inverse] for a in (self._inputs, self.targets))
         return torch.from_numpy(inputs), torch.from_numpy(targets)
 
 
 def _native(rows: Any) -> np.ndarray:
-    """A copy in this machine's byte order, which is the only one that torch knows."""
+    """Return a copy of the array in native byte order, the only one that torch supports."""
     copy = np.array(rows)
     return copy.astype(copy.dtype.newbyteorder("="), copy=False)

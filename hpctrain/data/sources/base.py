@@ -1,4 +1,4 @@
-"""What several sources have in common."""
+"""Helpers shared by the dataset readers: sample limits and image normalization."""
 
 from __future__ import annotations
 
@@ -6,46 +6,53 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.data.array_dataset import moments
+from hpctrain.data.array_dataset import ArraySamples, moments
 from hpctrain.data.augment import PAD
+from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError
 
 if TYPE_CHECKING:
     from hpctrain.data.config import Images
+    from hpctrain.data.shared_memory import NodeCopy
 
 
 def at_most(count: int, limit: int | None) -> int:
-    """`count`, or the limit if that is smaller. Local."""
+    """Return `count` capped at `limit`; a limit of None means no cap. Local."""
     return count if limit is None else min(count, limit)
 
 
-def check_images(table: Images, channels: int, height: int, width: int) -> None:
-    """Compare the keys with the images found. Local.
+def check_images(config: Images, channels: int, height: int, width: int) -> None:
+    """Check that the normalization and augmentation settings match the image shape. Local.
 
     Raises:
-        ConfigError: they do not fit.
+        ConfigError: They do not.
     """
-    if table.mean and len(table.mean) != channels:
+    if config.mean and len(config.mean) != channels:
         raise ConfigError(
-            f"data.mean and data.std have {len(table.mean)} entries; the images have {channels} "
+            f"data.mean and data.std have {len(config.mean)} entries; the images have {channels} "
             "channel(s). Give one value per channel, or none."
         )
-    if table.augment == "crop-flip" and min(height, width) <= PAD:
+    if config.augment == "crop-flip" and min(height, width) <= PAD:
         raise ConfigError(
             f'data.augment = "crop-flip" shifts by {PAD} pixels; the images have '
             f'{height}x{width}. Use "none".'
         )
 
 
-def scale(table: Images, images: np.ndarray) -> dict[str, list[float]]:
-    """Facts for normalisation in stored units (0 to 255), from keys or images. Local."""
-    if table.mean:
-        return {"mean": [255 * m for m in table.mean], "std": [255 * s for s in table.std]}
+def scale(config: Images, images: np.ndarray) -> dict[str, list[float]]:
+    """Return the per-channel mean and std (0 to 255), from the config or the images. Local."""
+    if config.mean:
+        return {"mean": [255 * m for m in config.mean], "std": [255 * s for s in config.std]}
     mean, std = moments(images)
     return {"mean": mean, "std": std}
 
 
-def scale_as_keys(table: Images, mean: list[float], std: list[float]) -> dict[str, list[float]]:
-    """`mean` and `std` of `scale` as keys, where these are not given. Local."""
-    found = {"mean": [m / 255 for m in mean], "std": [s / 255 for s in std]}
-    return {} if table.mean else found
+def build_image_datasets(config: Images, shared: NodeCopy, n_classes: int, seed: int) -> DataSets:
+    """Wrap image and label arrays in shared memory as training and validation sets. Local."""
+    arrays, mean, std = shared.arrays, tuple(shared.facts["mean"]), tuple(shared.facts["std"])
+    augment_seed = seed if config.augment == "crop-flip" else None
+    train = ArraySamples(arrays["train_images"], arrays["train_labels"], mean, std, augment_seed)
+    test = ArraySamples(arrays["test_images"], arrays["test_labels"], mean, std)
+    spec = Spec("classification", train.inputs.shape[1:], "float32", n_classes)
+    stats = {"mean": [m / 255 for m in mean], "std": [s / 255 for s in std]}
+    return DataSets(train, test, spec, found={} if config.mean else stats, windows=shared.windows)

@@ -1,4 +1,4 @@
-"""The categories of a text column: which spellings are the same, and how many there may be."""
+"""Extracts and validates the categories of a table's text columns."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def unified(column: Any, known: Sequence[str] = ()) -> Any:
 
 
 def categories_of(path: Path, column: Any) -> list[str]:
-    """Return the different texts of a column's training rows in sorted order. Local.
+    """Return the sorted distinct values of a text column's training rows. Local.
 
     Raises:
         DataError: There are too many, or they look like identifiers, dates or quantities.
@@ -60,9 +60,9 @@ def categories_of(path: Path, column: Any) -> list[str]:
 
 
 def spelling_remark(name: str, texts: Iterable[str]) -> str:
-    """Name texts that differ only in case, width, spaces, invisible characters or a final period.
+    """Return a warning about categories that look like variant spellings, or "". Local.
 
-    Local. The result is "" if there are none.
+    Variants differ only in case, width, spaces, invisible characters or a final period.
     """
     groups: dict[str, list[str]] = {}
     for text in sorted(set(texts)):

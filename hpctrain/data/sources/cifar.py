@@ -1,4 +1,4 @@
-"""CIFAR-10 in its binary version: a folder or a tar archive, also compressed.
+"""Reads the binary version of CIFAR-10 from a folder or a (compressed) tar archive.
 
     a file is a number of records:  1 byte label, 1024 bytes red, 1024 green, 1024 blue (32x32)
 
@@ -13,11 +13,10 @@ from typing import IO, TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from hpctrain.data.array_dataset import ArraySamples
 from hpctrain.data.file_io import Root, Stream
 from hpctrain.data.shared_memory import Survey, load_once
-from hpctrain.data.sources.base import at_most, check_images, scale, scale_as_keys
-from hpctrain.data.spec import DataSets, Spec
+from hpctrain.data.sources.base import at_most, build_image_datasets, check_images, scale
+from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
 
@@ -31,32 +30,22 @@ _BLOCK_RECORDS = 1000
 _TEST_FILE = "test_batch.bin"
 
 
-def load(table: CifarBinary, node: Communicator, seed: int) -> DataSets:
-    """Collective over the node.
+def load(config: CifarBinary, node: Communicator, seed: int) -> DataSets:
+    """Load CIFAR-10 into the node's shared memory. Collective over the node.
 
     Raises:
         DataError: a file is missing, cut short, corrupt, or has a label above 9.
         ConfigError: mean and std do not have three channels.
     """
-    shared = load_once(node, lambda: _survey(table))
-    arrays, mean, std = shared.arrays, shared.facts["mean"], shared.facts["std"]
-    splits = []
-    for split in ("train", "test"):
-        augments = split == "train" and table.augment == "crop-flip"
-        images, labels = arrays[f"{split}_images"], arrays[f"{split}_labels"]
-        splits.append(
-            ArraySamples(images, labels, tuple(mean), tuple(std), seed if augments else None)
-        )
-    spec = Spec("classification", _SHAPE, "float32", _CLASSES)
-    found = scale_as_keys(table, mean, std)
-    return DataSets(splits[0], splits[1], spec, found=found, windows=shared.windows)
+    return build_image_datasets(config, load_once(node, lambda: _survey(config)), _CLASSES, seed)
 
 
-def _survey(table: CifarBinary) -> Survey:
-    check_images(table, *_SHAPE)
-    path = table.files()["path"]
-    n_train = at_most(table.train_files * table.records_per_file, table.limit_train)
-    n_test = at_most(table.records_per_file, table.limit_test)
+def _survey(config: CifarBinary) -> Survey:
+    """Return the shapes of the CIFAR-10 arrays and a function that fills them."""
+    check_images(config, *_SHAPE)
+    path = config.files()["path"]
+    n_train = at_most(config.train_files * config.records_per_file, config.limit_train)
+    n_test = at_most(config.records_per_file, config.limit_test)
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     for split, count in (("train", n_train), ("test", n_test)):
         shapes[f"{split}_images"] = ((count, *_SHAPE), np.uint8)
@@ -64,33 +53,33 @@ def _survey(table: CifarBinary) -> Survey:
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         if path.is_dir():
-            _fill_from_folder(table, path, arrays)
+            _fill_from_folder(config, path, arrays)
         else:
-            _fill_from_archive(table, path, arrays)
-        return scale(table, arrays["train_images"])
+            _fill_from_archive(config, path, arrays)
+        return scale(config, arrays["train_images"])
 
     return Survey(shapes, fill)
 
 
-def _places(table: CifarBinary) -> dict[str, tuple[str, int]]:
-    """File name -> (split, number of its first record in that split)."""
+def _places(config: CifarBinary) -> dict[str, tuple[str, int]]:
+    """Return each file's split and the index of its first record in that split."""
     train = {
-        f"data_batch_{number + 1}.bin": ("train", number * table.records_per_file)
-        for number in range(table.train_files)
+        f"data_batch_{number + 1}.bin": ("train", number * config.records_per_file)
+        for number in range(config.train_files)
     }
     return train | {_TEST_FILE: ("test", 0)}
 
 
-def _fill_from_folder(table: CifarBinary, folder: Path, arrays: dict[str, np.ndarray]) -> None:
-    for name, place in _places(table).items():
+def _fill_from_folder(config: CifarBinary, folder: Path, arrays: dict[str, np.ndarray]) -> None:
+    for name, location in _places(config).items():
         path = Root([folder], "data.path").find(name, [name], key="path")
-        _check_size(table, str(path), path.stat().st_size)
+        _check_size(config, str(path), path.stat().st_size)
         with Stream(path) as stream:
-            _read(table, stream, str(path), place, arrays)
+            _read(config, stream, str(path), location, arrays)
 
 
-def _fill_from_archive(table: CifarBinary, path: Path, arrays: dict[str, np.ndarray]) -> None:
-    missing = _places(table)
+def _fill_from_archive(config: CifarBinary, path: Path, arrays: dict[str, np.ndarray]) -> None:
+    missing = _places(config)
     with Stream(path) as stream, stream.reporting():
         try:
             # One pass, nothing unpacked to disk: the archive's order decides.
@@ -100,10 +89,10 @@ def _fill_from_archive(table: CifarBinary, path: Path, arrays: dict[str, np.ndar
                 if not member.isfile() or name not in missing:
                     continue
                 label = f"{path} ({member.name})"
-                _check_size(table, label, member.size)
+                _check_size(config, label, member.size)
                 content = archive.extractfile(member)
                 assert content is not None
-                _read(table, content, label, missing.pop(name), arrays)
+                _read(config, content, label, missing.pop(name), arrays)
                 if not missing:
                     return
         except tarfile.TarError as error:
@@ -114,32 +103,38 @@ def _fill_from_archive(table: CifarBinary, path: Path, arrays: dict[str, np.ndar
     raise DataError(f"{path}: the archive lacks {', '.join(missing)}")
 
 
-def _check_size(table: CifarBinary, label: str, nbytes: int) -> None:
-    expected = table.records_per_file * _RECORD_BYTES
+def _check_size(config: CifarBinary, label: str, nbytes: int) -> None:
+    expected = config.records_per_file * _RECORD_BYTES
     if nbytes != expected:
         records, rest = divmod(nbytes, _RECORD_BYTES)
         raise DataError(
             f"{label}: has {nbytes} bytes = {records} records and {rest} bytes; "
-            f"{table.records_per_file} records of {_RECORD_BYTES} bytes are {expected}. Fetch "
+            f"{config.records_per_file} records of {_RECORD_BYTES} bytes are {expected}. Fetch "
             "it again, or set data.records_per_file"
         )
 
 
 def _read(
-    table: CifarBinary, file: Any, label: str, place: tuple[str, int], arrays: dict[str, np.ndarray]
+    config: CifarBinary,
+    file: Any,
+    label: str,
+    location: tuple[str, int],
+    arrays: dict[str, np.ndarray],
 ) -> None:
-    """Records of one file into their rows, as far as those are kept."""
-    split, first = place
+    """Read one CIFAR-10 file's records into the image and label arrays, up to the sample limit."""
+    split, first = location
     images, labels = arrays[f"{split}_images"], arrays[f"{split}_labels"]
-    kept = max(0, min(table.records_per_file, len(labels) - first))
-    for done in range(0, kept, _BLOCK_RECORDS):
-        count = min(_BLOCK_RECORDS, kept - done)
+    n_records = max(0, min(config.records_per_file, len(labels) - first))
+    for done in range(0, n_records, _BLOCK_RECORDS):
+        count = min(_BLOCK_RECORDS, n_records - done)
         block = bytearray()
         while len(block) < count * _RECORD_BYTES:
             piece = file.read(count * _RECORD_BYTES - len(block))
             if not piece:
-                at = done * _RECORD_BYTES + len(block)
-                raise DataError(f"{label}: ends at byte {at}, in record {at // _RECORD_BYTES}")
+                offset = done * _RECORD_BYTES + len(block)
+                raise DataError(
+                    f"{label}: ends at byte {offset}, in record {offset // _RECORD_BYTES}"
+                )
             block += piece
         records = np.frombuffer(block, np.uint8).reshape(count, _RECORD_BYTES)
         bad = np.flatnonzero(records[:, 0] >= _CLASSES)

@@ -1,4 +1,4 @@
-"""Texts as arrays of tokens: reading, the vocabulary of characters, windows of context."""
+"""Byte- and character-level text corpora, and the token windows for language modelling."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ _CODE_POINTS = 0x110000
 
 @dataclass
 class Corpus:
-    """A file that was read: its pieces wait to be encoded, and are let go one by one."""
+    """A text file held in memory as chunks, which are freed one by one as they are encoded."""
 
     path: Path
     by_character: bool
     pieces: list[bytes]
     count: int = 0
-    """Tokens: bytes or characters."""
+    """Number of tokens: bytes or characters."""
     first_seen: dict[int, int] = field(default_factory=dict)
-    """Code point -> place of its first occurrence; by characters only."""
+    """Position of the first occurrence of each code point; only at character level."""
 
     @classmethod
     def read(cls, path: Path, *, by_character: bool) -> Corpus:
-        """Read and unpack a whole file; find its characters. Local.
+        """Read and decompress a text file, count its tokens and collect its characters. Local.
 
         Raises:
             DataError: the file is corrupt, or not UTF-8 where characters are asked for.
@@ -45,47 +45,49 @@ class Corpus:
         if corpus.pieces:
             plain = without_mark(path, corpus.pieces[0])
             corpus.pieces[0] = plain if by_character else corpus.pieces[0]
-        seen = np.zeros(_CODE_POINTS if by_character else 0, bool)
+        present = np.zeros(_CODE_POINTS if by_character else 0, bool)
         for codes in corpus._codes(corpus.pieces):
             if by_character:
-                before = seen.copy()
-                seen[codes] = True
-                for new in np.flatnonzero(seen & ~before).tolist():
+                before = present.copy()
+                present[codes] = True
+                for new in np.flatnonzero(present & ~before).tolist():
                     corpus.first_seen[new] = corpus.count + int(np.argmax(codes == new))
             corpus.count += len(codes)
         return corpus
 
     def within(self, start: int, stop: int) -> set[int]:
-        """The code points of a part, before `release`. Local."""
-        found: set[int] = set()
-        place = 0
+        """Return the code points between two positions; call before `drain_chunks`. Local."""
+        points: set[int] = set()
+        position = 0
         for codes in self._codes(self.pieces):
-            found |= set(np.unique(codes[max(start - place, 0) : max(stop - place, 0)]).tolist())
-            place += len(codes)
-        return found
+            points |= set(
+                np.unique(codes[max(start - position, 0) : max(stop - position, 0)]).tolist()
+            )
+            position += len(codes)
+        return points
 
     def release(self) -> Iterator[tuple[int, np.ndarray]]:
-        """(place, codes) of each piece, once; its memory is free when the next one comes."""
-        place = 0
+        """Yield (position, codes) for each chunk once, freeing the chunk afterwards."""
+        position = 0
         for codes in self._codes(_drained(self.pieces)):
-            yield place, codes
-            place += len(codes)
+            yield position, codes
+            position += len(codes)
 
-    def _codes(self, pieces: Iterator[bytes] | list[bytes]) -> Iterator[np.ndarray]:
-        """Bytes (uint8) or code points (uint32) of each piece."""
+    def _codes(self, chunks: Iterator[bytes] | list[bytes]) -> Iterator[np.ndarray]:
+        """Yield each chunk as an array of bytes (uint8) or code points (uint32)."""
         decoder = codecs.getincrementaldecoder("utf-8")()
         offset = 0
-        for piece in pieces:
+        for chunk in chunks:
             pending = len(decoder.getstate()[0])
-            if not self.by_character or (pending == 0 and piece.isascii()):
-                yield np.frombuffer(piece, np.uint8)
+            if not self.by_character or (pending == 0 and chunk.isascii()):
+                yield np.frombuffer(chunk, np.uint8)
             else:
                 try:
-                    text = decoder.decode(piece)
+                    text = decoder.decode(chunk)
                 except UnicodeDecodeError as error:
                     raise self._not_utf8(offset - pending + error.start) from error
                 yield np.frombuffer(text.encode("utf-32-le"), np.uint32)
-            offset += len(piece)
+            offset += len(chunk)
         if decoder.getstate()[0]:
             raise self._not_utf8(offset - len(decoder.getstate()[0]))
 
@@ -97,17 +99,17 @@ class Corpus:
 
 
 class Codebook:
-    """Code point -> token, for a sorted list of code points."""
+    """A lookup table from Unicode code points to token ids, for character-level models."""
 
     def __init__(self, vocabulary: list[int]) -> None:
         self._tokens = np.full(_CODE_POINTS, -1, np.int32)
         self._tokens[vocabulary] = np.arange(len(vocabulary))
 
-    def encode(self, codes: np.ndarray, path: Path, place: int) -> np.ndarray:
-        """Tokens of the codes, int32. Local.
+    def encode(self, codes: np.ndarray, path: Path, position: int) -> np.ndarray:
+        """Map an array of code points to int32 token ids. Local.
 
         Raises:
-            DataError: a character is not in the vocabulary; names it and its place.
+            DataError: a character is not in the vocabulary; names it and its position.
         """
         tokens: np.ndarray = self._tokens[codes]
         unknown = np.flatnonzero(tokens < 0)
@@ -115,15 +117,15 @@ class Codebook:
             code = int(codes[unknown[0]])
             raise DataError(
                 f"{path}: character {chr(code)!r} (U+{code:04X}) at character "
-                f"{place + int(unknown[0])} does not occur in the training text, so the model has "
-                'no token for it; take it out, or use data.tokens = "byte"'
+                f"{position + int(unknown[0])} does not occur in the training text, so the model "
+                'has no token for it; take it out, or use data.tokens = "byte"'
             )
         return tokens
 
 
 @dataclass(frozen=True)
 class TextSamples:
-    """Windows of context that do not overlap, a `Samples`.
+    """A `Samples` dataset of non-overlapping token windows for next-token prediction.
 
     With a shift seed, the first window of epoch e starts at a random place of the first `context`
     tokens, so that every epoch cuts the text elsewhere; window i starts i·context later. Inputs are
@@ -145,7 +147,7 @@ class TextSamples:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the tokens."""
+        """Size of the token array, in bytes."""
         return self.tokens.nbytes
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
@@ -161,7 +163,7 @@ class TextSamples:
         return None
 
     def shift(self, epoch: int) -> int:
-        """Where the first window of the epoch starts, 0 to context - 1. Local."""
+        """Return the random start of the epoch's first window, from 0 to context - 1. Local."""
         if self.shift_seed is None:
             return 0
         rng = generator(Purpose.SHIFT, self.shift_seed, epoch)
@@ -169,11 +171,12 @@ class TextSamples:
 
     @staticmethod
     def tokens_for(windows: int, context: int, *, shifted: bool) -> int:
-        """Tokens from which exactly so many windows are made. Local."""
+        """Return the number of tokens that yields exactly `windows` windows. Local."""
         return windows * context + (context if shifted else 1)
 
 
-def _drained(pieces: list[bytes]) -> Iterator[bytes]:
-    pieces.reverse()
-    while pieces:
-        yield pieces.pop()
+def _drained(chunks: list[bytes]) -> Iterator[bytes]:
+    """Yield a list's chunks in order, removing each so that it can be freed."""
+    chunks.reverse()
+    while chunks:
+        yield chunks.pop()

@@ -1,4 +1,4 @@
-"""Text tables as programs and people write them: separators, marks, comments, other encodings."""
+"""Reads CSV files with pandas, detecting encoding, separator, decimal mark and header row."""
 
 from __future__ import annotations
 
@@ -32,20 +32,20 @@ _FIRST = {"dtype": str, "nrows": 1000}
 _DOTS = r"-?[1-9]\d{0,2}(\.\d{3})+"
 """A number with dots between its thousands, or with three decimals."""
 _TITLE_BELOW = 3
-"""So many filled cells in a row of data show that a line with one above them is a title."""
+"""If data rows have at least this many filled cells, a one-cell line above them is a title."""
 
 
 def read_csv(path: Path, options: dict[str, Any]) -> Any:
-    """The columns of a text file, plain or compressed, as a pandas DataFrame. Local.
+    """Read a plain or compressed CSV file into a pandas DataFrame. Local.
 
     Args:
         path: The file.
-        options: Of `pandas.read_csv`. They come before what the file shows by itself: its encoding
-            (UTF-8, UTF-16), the separator, decimal commas, and what is above the names: comments,
-            a title, `sep=`.
+        options: Arguments of `pandas.read_csv`. They override what is detected: the encoding
+            (UTF-8, UTF-16), the separator, decimal commas, and lines above the header (comments,
+            a title, `sep=`).
 
     Raises:
-        DataError: the file cannot be read as a table, or its numbers can be read in two ways.
+        DataError: The file cannot be read as a table, or its number format is ambiguous.
         ConfigError: pandas does not know an option.
     """
     import pandas
@@ -56,20 +56,20 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
         raise DataError(f"{path}: is a file of Excel or another archive; save the sheet as CSV")
     encoding = options.get("encoding", _encoding_by_mark(raw))
     lines = _first_lines(path, raw, encoding)
-    seen = _seen(path, lines, options.get("sep", options.get("delimiter")))
-    asked = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
-    asked |= seen | options
+    sniffed = _seen(path, lines, options.get("sep", options.get("delimiter")))
+    kwargs = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
+    kwargs |= sniffed | options
     if "delimiter" in options:
-        asked.pop("sep", None)
+        kwargs.pop("sep", None)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error", pandas.errors.ParserWarning)
-            if asked.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
-                texts = pandas.read_csv(io.BytesIO(raw), **asked | _FIRST)
-                if asked["sep"] == ";":
+            if kwargs.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
+                texts = pandas.read_csv(io.BytesIO(raw), **kwargs | _FIRST)
+                if kwargs["sep"] == ";":
                     _require_one_meaning(path, texts)
-                asked["decimal"] = "," if _has_decimal_commas(texts) else "."
-            frame = pandas.read_csv(io.BytesIO(raw), **asked)
+                kwargs["decimal"] = "," if _has_decimal_commas(texts) else "."
+            frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
     except (TypeError, LookupError, AttributeError, NotImplementedError) as error:
         raise ConfigError(f"data.options are those of pandas.read_csv: {error}") from None
     except pandas.errors.ParserWarning:
@@ -179,6 +179,7 @@ def _separator(rows: list[str]) -> str:
 
 
 def _longest_run(widths: Iterable[int]) -> int:
+    """Return the length of the longest run of rows with the same number (above 1) of cells."""
     return max((len(list(run)) for width, run in groupby(widths) if width > 1), default=0)
 
 
@@ -187,12 +188,12 @@ def _width(row: str, sep: str) -> int:
 
 
 def _cells(line: str, sep: str) -> int:
-    """How many are not empty."""
+    """Return the number of non-empty cells in a CSV line."""
     return sum(bool(cell.strip(' "')) for cell in line.split(sep))
 
 
 def _has_decimal_commas(texts: Any) -> bool:
-    """Whether some number has one that cannot stand between thousands, and none has a dot."""
+    """Return True if some comma must be a decimal mark and no number has a decimal point."""
     cells = texts.stack()
     commas = cells[cells.str.fullmatch(r"[-+]?\d+,\d+")]
     thousands = commas.str.fullmatch(r"[-+]?[1-9]\d{0,2},\d{3}")
@@ -236,14 +237,14 @@ def _summed_column(frame: Any) -> str:
         sums_D = np.isclose(last_D, np.nansum(above_ND, axis=0), rtol=1e-4, atol=0) & (last_D != 0)
         outside_D = np.abs(last_D) > 1.5 * np.fmax.reduce(np.abs(above_ND))
     # Among small whole numbers, a sample within the range of the others can be a sum by chance.
-    telling_D = sums_D & (outside_D | ((last_D % 1 > 0) & ((above_ND != 0).sum(0) > 1)))
-    if len(above_ND) < 3 or not telling_D.any() or 2 * sums_D.sum() <= np.count_nonzero(last_D):
+    evident_D = sums_D & (outside_D | ((last_D % 1 > 0) & ((above_ND != 0).sum(0) > 1)))
+    if len(above_ND) < 3 or not evident_D.any() or 2 * sums_D.sum() <= np.count_nonzero(last_D):
         return ""
     return f"the last row holds sums of the rows above it, as in {numbers.columns[sums_D][0]}"
 
 
 def _require_one_meaning(path: Path, texts: Any) -> None:
-    """Semicolons come from where 1.234 may be a thousand."""
+    """Reject columns such as 1.234 in semicolon-separated files: the dot may mark thousands."""
     for name, column in texts.items():
         cells = column.dropna()
         dotted = cells[cells.str.fullmatch(_DOTS)]

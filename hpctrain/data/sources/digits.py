@@ -1,4 +1,4 @@
-"""Handwritten digits that come with hpctrain: 1797 images of 8x8 pixels, 10 classes.
+"""Loads the bundled handwritten digits dataset: 1797 images of 8x8 pixels in 10 classes.
 
 Source: E. Alpaydin, C. Kaynak, "Optical recognition of handwritten digits", UCI machine learning
 repository, 1998, its test part; `digits.txt` says more, and names the licence.
@@ -15,7 +15,6 @@ import numpy as np
 from hpctrain.data.array_dataset import ArraySamples
 from hpctrain.data.partition import hold_out
 from hpctrain.data.shared_memory import Survey, load_once
-from hpctrain.data.sources.base import at_most
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator
@@ -28,7 +27,7 @@ _FILE = Path(__file__).parents[1] / "digits.npz"
 
 @cache  # a program may train several times
 def _read() -> tuple[np.ndarray, np.ndarray]:
-    """Pixels (1797, 64) from 0 to 16, and labels; uint8. Local."""
+    """Return the uint8 pixels (1797, 64), from 0 to 16, and the labels of the digits. Local."""
     try:
         with open(_FILE, "rb") as file, np.load(file) as arrays:
             return arrays["pixels"], arrays["labels"]
@@ -36,9 +35,9 @@ def _read() -> tuple[np.ndarray, np.ndarray]:
         raise DataError(f"{_FILE}: cannot be read ({error}); install hpctrain again") from None
 
 
-def load(table: Digits, node: Communicator, seed: int) -> DataSets:
-    """Collective over the node. `seed` plays no part."""
-    shared = load_once(node, lambda: _survey(table))
+def load(config: Digits, node: Communicator, seed: int) -> DataSets:
+    """Load the digits into the node's shared memory; `seed` is unused. Collective over the node."""
+    shared = load_once(node, lambda: _survey(config))
     arrays = shared.arrays
     splits = [
         ArraySamples(arrays[f"{split}_images"], arrays[f"{split}_labels"], std_C=(16.0,))
@@ -48,22 +47,20 @@ def load(table: Digits, node: Communicator, seed: int) -> DataSets:
     return DataSets(splits[0], splits[1], spec, windows=shared.windows)
 
 
-def _survey(table: Digits) -> Survey:
+def _survey(config: Digits) -> Survey:
+    """Split the digits, and return the array shapes and a function that fills the arrays."""
     pixels, labels = _read()
-    train, test = hold_out(labels, len(labels), table.test_fraction)
-    rows = {
-        "train": train[: at_most(len(train), table.limit_train)],
-        "test": test[: at_most(len(test), table.limit_test)],
-    }
+    train, test = hold_out(labels, len(labels), config.test_fraction)
+    rows = {"train": train[: config.limit_train], "test": test[: config.limit_test]}
     shapes: dict[str, Any] = {}
-    for split, chosen in rows.items():
-        shapes[f"{split}_images"] = ((len(chosen), 1, 8, 8), np.uint8)
-        shapes[f"{split}_labels"] = ((len(chosen),), np.uint8)
+    for split, indices in rows.items():
+        shapes[f"{split}_images"] = ((len(indices), 1, 8, 8), np.uint8)
+        shapes[f"{split}_labels"] = ((len(indices),), np.uint8)
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
-        for split, chosen in rows.items():
-            arrays[f"{split}_images"][:] = pixels[chosen].reshape(-1, 1, 8, 8)
-            arrays[f"{split}_labels"][:] = labels[chosen]
+        for split, indices in rows.items():
+            arrays[f"{split}_images"][:] = pixels[indices].reshape(-1, 1, 8, 8)
+            arrays[f"{split}_labels"][:] = labels[indices]
         return {}
 
     return Survey(shapes, fill)

@@ -1,4 +1,4 @@
-"""Image files in one folder for each class, as torchvision's ImageFolder has them."""
+"""Loads image files stored in one folder per class, like torchvision's ImageFolder."""
 
 from __future__ import annotations
 
@@ -37,18 +37,20 @@ _OF_SYSTEMS = {"@eaDir", "#recycle", "@Recycle", "$RECYCLE.BIN"}
 """Folders with thumbnails or deleted files."""
 _TRAINING = {"train", "training"}
 _HELD_OUT = {"val", "valid", "validation", "dev", "eval", "test", "testing"}
-"""Usual names of the parts of a data set."""
+"""Folder names that usually denote a validation or test split."""
 _NAMED = 10
 _READERS = 2
 _MARGIN = 256 / 224
-"""Without augmentation the shorter side is scaled to this times the wanted one, the middle cut."""
+"""Ratio of the resized shorter side to the output size, for a center crop."""
 _AREA, _SHAPES, _TRIES = (0.08, 1.0), (3 / 4, 4 / 3), 10
 _MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
-"""Of ImageNet, on the scale 0 to 1: what models with weights from elsewhere expect."""
+"""ImageNet's channel statistics on the scale 0 to 1, which pretrained models expect."""
 
 
-def load(table: ImageFolder, node: Communicator, seed: int) -> DataSets:
-    """Collective over the node, whose first rank looks through the folders.
+def load(config: ImageFolder, node: Communicator, seed: int) -> DataSets:
+    """List the image files by class, split them and start the data workers.
+
+    Collective over the node; its first rank scans the folders.
 
     Raises:
         DataError: a folder is missing, or has no images or too few; or the two have other
@@ -59,107 +61,105 @@ def load(table: ImageFolder, node: Communicator, seed: int) -> DataSets:
         import PIL  # noqa: F401
     except ImportError:
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
-    check_images(table, 3, table.side, table.side)
-    found = agree(node, lambda: {"found": _look(table)})["found"]
-    classes, files, doubt, every = found
-    labels_N = [np.repeat(np.arange(len(some)), [len(one) for one in some]) for some in files]
-    files = [list(chain.from_iterable(some)) for some in files]
+    check_images(config, 3, config.side, config.side)
+    classes, files, doubt, every = agree(node, lambda: {"found": _look(config)})["found"]
+    labels_N = [np.repeat(np.arange(len(group)), [*map(len, group)]) for group in files]
+    files = [list(chain.from_iterable(group)) for group in files]
     if not files[1]:
-        kept, held = hold_out(
-            labels_N[0], len(files[0]), table.test_fraction, "name a folder with data.test"
-        )
-        chosen = [(0, kept), (0, held)]
+        remedy = "name a folder with data.test"
+        train_rows, test_rows = hold_out(labels_N[0], len(files[0]), config.test_fraction, remedy)
+        selection = [(0, train_rows), (0, test_rows)]
     else:
-        chosen = [(split, np.arange(len(some))) for split, some in enumerate(files)]
-    arguments = (table.side, table.augment, seed)
-    processes = _READERS if table.workers is None else table.workers
-    workers = Workers(processes, reader, arguments, seed, table.kind) if processes else None
-    own = reader(*arguments)
-    limits = (table.limit_train, table.limit_test)
-    mean, std = (
-        tuple(255 * v for v in (given or usual))
-        for given, usual in ((table.mean, _MEAN), (table.std, _STD))
-    )
+        selection = [(split, np.arange(len(group))) for split, group in enumerate(files)]
+    arguments = (config.side, config.augment, seed)
+    processes = _READERS if config.workers is None else config.workers
+    workers = Workers(processes, reader, arguments, seed, config.kind) if processes else None
+    read = reader(*arguments)
+    limits = (config.limit_train, config.limit_test)
+    mean = tuple(255 * value for value in config.mean or _MEAN)
+    std = tuple(255 * value for value in config.std or _STD)
     splits = []
     unreadable: set[str] = set()
-    for (folder, rows), limit, trains in zip(chosen, limits, (True, False), strict=True):
+    for (folder, rows), limit, trains in zip(selection, limits, (True, False), strict=True):
         count = at_most(len(rows), limit)
-        rows = rows[np.arange(count) * len(rows) // count]  # the first ones are of one class
+        rows = rows[
+            np.arange(count) * len(rows) // count
+        ]  # evenly spaced: rows are sorted by class
         labels = labels_N[folder][rows]
         splits.append(
-            FileSamples(files[folder], rows, labels, trains, own, workers, mean, std, unreadable)
+            FileSamples(files[folder], rows, labels, trains, read, workers, mean, std, unreadable)
         )
     return DataSets(
         splits[0],
         splits[1],
-        Spec("classification", (3, table.side, table.side), "float32", len(classes)),
+        Spec("classification", (3, config.side, config.side), "float32", len(classes)),
         windows=[workers] if workers else [],
         processes=processes,
         found={"every_folder": every},
         classes=classes,
         doubt=doubt,
-        question=THE_SAME if table.test and _tests_on_itself(table) else "",
+        question=THE_SAME if config.test and _tests_on_itself(config) else "",
         unreadable=unreadable,
     )
 
 
-def _tests_on_itself(table: ImageFolder) -> bool:
-    folders = table.files()
+def _tests_on_itself(config: ImageFolder) -> bool:
+    folders = config.files()
     return folders["train"].resolve() == folders["test"].resolve()
 
 
-def _look(table: ImageFolder) -> tuple[list[str], list[list[list[str]]], str, bool]:
-    """What is in the folders.
+def _look(config: ImageFolder) -> tuple[list[str], list[list[list[str]]], str, bool]:
+    """Scan the training and validation folders for classes and image files.
 
     Returns:
-        Classes; files of each, in the training and in the held-out folder; `DataSets.doubt`;
-        whether `every_folder` makes a difference.
+        The class names; each class's files in both folders; `DataSets.doubt`; and whether
+        `every_folder` changes the result.
     """
-    folders = table.files()
+    folders = config.files()
     folder = folders["train"]
-    found = _images(folder, table.every_folder)
-    classes = list(found)
-    held: dict[str, list[str]] = {}
-    if table.test:
-        held = _images(folders["test"], table.every_folder)
-        if unknown := [name for name in held if name not in found]:
+    train = _images(folder, config.every_folder)
+    classes = list(train)
+    test: dict[str, list[str]] = {}
+    if config.test:
+        test = _images(folders["test"], config.every_folder)
+        if unknown := [name for name in test if name not in train]:
             raise DataError(
                 f"{folders['test']}: classes that {folder} does not have: {', '.join(unknown[:5])}"
             )
-    files = [list(found.values()), [held.get(name, []) for name in classes if held]]
-    every = table.every_folder and any(
-        _images(one, every=True) != _images(one, every=False) for one in folders.values()
+    files = [list(train.values()), [test.get(name, []) for name in classes if test]]
+    every = config.every_folder and any(
+        _images(path, every=True) != _images(path, every=False) for path in folders.values()
     )
     return classes, files, _doubt(folder, classes), every
 
 
 def _images(folder: Path, every: bool) -> dict[str, list[str]]:
-    """Files by class, both by the alphabet."""
+    """Return the image files of each class folder, with classes and files sorted by name."""
     names = sorted(next(walk(folder))[1])
     if not names:
         raise DataError(f"{folder}: has no folders; it must hold one for each class")
-    found: dict[str, list[str]] = {}
+    by_class: dict[str, list[str]] = {}
     for name in names if every else _seen(names):
-        files = found.setdefault(name, [])
-        for place, folders, inside in walk(folder / name):
+        files = by_class.setdefault(name, [])
+        for parent, folders, entries in walk(folder / name):
             folders[:] = sorted(folders if every else _seen(folders))
-            images = sorted(one for one in inside if one.lower().endswith(ENDINGS))
-            files += [os.path.join(place, one) for one in (images if every else _seen(images))]
-    if not any(found.values()):
+            images = sorted(file for file in entries if file.lower().endswith(ENDINGS))
+            files += [os.path.join(parent, file) for file in (images if every else _seen(images))]
+    if not any(by_class.values()):
         raise DataError(f"{folder}: no images in its folders; known are {', '.join(ENDINGS)}")
-    return found if every else {name: files for name, files in found.items() if files}
+    return by_class if every else {name: files for name, files in by_class.items() if files}
 
 
 def _seen(names: Sequence[str]) -> list[str]:
-    """Without what file managers, notebooks and storage boxes put beside a person's files."""
+    """Remove hidden names and the system folders of file managers and NAS devices."""
     return [name for name in names if not name.startswith(".") and name not in _OF_SYSTEMS]
 
 
 def _doubt(folder: Path, classes: Sequence[str]) -> str:
-    """Why nobody wants to tell these classes apart; "" where somebody may."""
+    """Return a message if the class folders look like splits or there is only one, else ""."""
     kinds = {"train": _TRAINING, "test": _HELD_OUT}
     parts = {key: [n for n in classes if n.lower() in names] for key, names in kinds.items()}
-    named = [f'data.{key} name its folder "{found[0]}"' for key, found in parts.items() if found]
+    named = [f'data.{key} name its folder "{hits[0]}"' for key, hits in parts.items() if hits]
     if len(named) == 2 or sum(map(len, parts.values())) == len(classes):
         return (
             f"{folder} holds the parts of a data set ({', '.join(chain(*parts.values()))}), which "
@@ -175,12 +175,12 @@ def _doubt(folder: Path, classes: Sequence[str]) -> str:
 
 @dataclass(frozen=True)
 class FileSamples:
-    """Images of one split, a `StoredSamples`."""
+    """One split of an image-folder dataset, decoded from files on demand; a `StoredSamples`."""
 
     files: Sequence[str]
-    """Of the folder. Workers are told the names that they read, not all."""
+    """All image paths of the folder. A worker receives only the paths of its batch."""
     rows: np.ndarray
-    """Numbers of those in this split."""
+    """Indices into `files` of this split's images."""
     labels_N: np.ndarray
     trains: bool
     read: Read
@@ -195,7 +195,7 @@ class FileSamples:
 
     @property
     def nbytes(self) -> int:
-        """0: the images stay in their files."""
+        """Always 0, because the images stay on disk."""
         return 0
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
@@ -206,31 +206,33 @@ class FileSamples:
         rows = self.rows[indices].tolist()
         chosen = [self._readable(int(index)) for index in indices]
         while True:
-            asked = ([self.files[self.rows[index]] for index in chosen], self.trains)
-            images, damaged = (self.workers.read if self.workers else self.read)(asked, rows, epoch)
+            request = ([self.files[self.rows[index]] for index in chosen], self.trains)
+            images, damaged = (self.workers.read if self.workers else self.read)(
+                request, rows, epoch
+            )
             if not damaged:
                 return images, torch.from_numpy(self.labels_N[indices])
-            for place, why in damaged.items():
-                file = asked[0][place]
+            for slot, reason in damaged.items():
+                file = request[0][slot]
                 self.unreadable.add(file)
-                chosen[place] = self._readable(int(indices[place]), why)
+                chosen[slot] = self._readable(int(indices[slot]), reason)
                 log = _log.warning if len(self.unreadable) <= _NAMED else _log.info
-                log("%s: %s; the next image of its class stands in for it", file, why)
+                log("%s: %s; the next image of its class stands in for it", file, reason)
 
-    def _readable(self, index: int, why: str = "cannot be read as an image") -> int:
-        """This image, or the next one of its class of which nothing bad is known.
+    def _readable(self, index: int, reason: str = "cannot be read as an image") -> int:
+        """Return `index`, or the next image of its class if this one is known to be corrupt.
 
-        So all ranks and all starts take the same one, whatever they have read before.
+        All ranks and launches thus choose the same substitute, whatever they have read before.
         """
         if self.files[self.rows[index]] not in self.unreadable:
             return index
-        alike = np.flatnonzero(self.labels_N == self.labels_N[index])
-        for other in np.roll(alike, -np.searchsorted(alike, index)).tolist():
+        same_class = np.flatnonzero(self.labels_N == self.labels_N[index])
+        for other in np.roll(same_class, -np.searchsorted(same_class, index)).tolist():
             if self.files[self.rows[other]] not in self.unreadable:
                 return int(other)
         raise DataError(
-            f"{self.files[self.rows[index]]}: {why}, and no other image of its class can be read. "
-            "Put a good one in its place, under its name: the run then goes on"
+            f"{self.files[self.rows[index]]}: {reason}, and no other image of its class can be "
+            "read. Put a good one in its place, under its name: the run can then resume"
         )
 
     def expand(self, inputs: Tensor) -> Tensor:
@@ -241,58 +243,58 @@ class FileSamples:
 
 
 def reader(side: int, augment: str, seed: int) -> Read:
-    """What reads images: (asked, rows, epoch) -> (B, 3, side, side) uint8, and what is damaged.
+    """Return a function that decodes, crops and resizes a batch of image files. Local.
 
-    Asked for are the files of these rows, and whether they are for the training. Damaged ones are
-    told by their places in the batch, with the reason. Local.
+    It maps ((paths, is_train), indices, epoch) to a (B, 3, side, side) uint8 tensor and a dict from
+    batch position to error text for the corrupt files.
     """
 
     def read(
-        asked: tuple[Sequence[str], bool], rows: Sequence[int], epoch: int
+        request: tuple[Sequence[str], bool], rows: Sequence[int], epoch: int
     ) -> tuple[Tensor, dict[int, str]]:
-        files, trains = asked
-        shaken = augment == "crop-flip" and trains
-        bits = sample_bits(Purpose.AUGMENT, seed, epoch, np.asarray(rows)) if shaken else None
+        files, is_train = request
+        augmented = augment == "crop-flip" and is_train
+        bits = sample_bits(Purpose.AUGMENT, seed, epoch, np.asarray(rows)) if augmented else None
         images = np.empty((len(rows), 3, side, side), np.uint8)
         damaged = {}
-        for place, file in enumerate(files):
-            draw = None if bits is None else np.random.Generator(np.random.PCG64(int(bits[place])))
+        for slot, file in enumerate(files):
+            rng = None if bits is None else np.random.Generator(np.random.PCG64(int(bits[slot])))
             try:
-                images[place] = _decoded(file, side, draw).transpose(2, 0, 1)
+                images[slot] = _decoded(file, side, rng).transpose(2, 0, 1)
             except _Damaged as error:
-                damaged[place] = str(error)
+                damaged[slot] = str(error)
         return torch.from_numpy(images), damaged
 
     return read
 
 
 class _Damaged(Exception):
-    """A file that is there and is no whole image; says why."""
+    """Raised for a file that exists but cannot be decoded as an image."""
 
 
-def _decoded(file: str, side: int, draw: np.random.Generator | None) -> np.ndarray:
-    """(side, side, 3): the middle of an image, or a random part."""
+def _decoded(file: str, side: int, rng: np.random.Generator | None) -> np.ndarray:
+    """Decode an image to (side, side, 3): a random crop and flip with `rng`, else a center crop."""
     from PIL import Image
 
     try:
         with Image.open(file) as opened:
             image = _eight_bits(opened, file).convert("RGB")
             width, height = image.size
-            box = _middle(width, height) if draw is None else _part(width, height, draw)
+            box = _middle(width, height) if rng is None else _part(width, height, rng)
             small = image.resize((side, side), Image.Resampling.BILINEAR, box=box)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
-        if isinstance(error, OSError) and error.errno is not None:  # the disk's fault, not its own
+        if isinstance(error, OSError) and error.errno is not None:  # an I/O error, not corruption
             raise DataError(
                 f"{file}: cannot be read: {error.strerror}. If it is lost, put a copy of another "
-                "image of its class there, under its name: the run then goes on"
+                "image of its class there, under its name: the run can then resume"
             ) from None
         raise _Damaged(f"cannot be read as an image: {error}") from None
     pixels = np.asarray(small)
-    return pixels[:, ::-1] if draw is not None and draw.random() < 0.5 else pixels
+    return pixels[:, ::-1] if rng is not None and rng.random() < 0.5 else pixels
 
 
 def _eight_bits(image: Any, file: str) -> Any:
-    """The image with at most 8 bits a channel: Pillow makes white of all that is above 255.
+    """Scale a 16-bit image to 8 bits, because Pillow would clip values above 255 to white.
 
     X-rays and microscopes give 16 bits of grey, from 0 to 65535; Pillow has some as 32-bit numbers.
     """
@@ -314,13 +316,13 @@ def _middle(width: int, height: int) -> tuple[float, float, float, float]:
     return left, top, left + cut, top + cut
 
 
-def _part(width: int, height: int, draw: np.random.Generator) -> tuple[float, float, float, float]:
-    """As torchvision's RandomResizedCrop draws it; the middle where ten tries do not fit."""
+def _part(width: int, height: int, rng: np.random.Generator) -> tuple[float, float, float, float]:
+    """Sample a crop box like torchvision's RandomResizedCrop; a center crop after ten misses."""
     for _ in range(_TRIES):
-        area = width * height * draw.uniform(*_AREA)
-        shape = math.exp(draw.uniform(math.log(_SHAPES[0]), math.log(_SHAPES[1])))
-        wide, high = math.sqrt(area * shape), math.sqrt(area / shape)
+        area = width * height * rng.uniform(*_AREA)
+        aspect = math.exp(rng.uniform(math.log(_SHAPES[0]), math.log(_SHAPES[1])))
+        wide, high = math.sqrt(area * aspect), math.sqrt(area / aspect)
         if wide <= width and high <= height:
-            left, top = draw.uniform(0, width - wide), draw.uniform(0, height - high)
+            left, top = rng.uniform(0, width - wide), rng.uniform(0, height - high)
             return left, top, left + wide, top + high
     return _middle(width, height)

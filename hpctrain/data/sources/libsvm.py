@@ -1,4 +1,4 @@
-"""Sparse examples in LIBSVM text: one line is `label index:value index:value ...`.
+"""Loads LIBSVM datasets, whose lines are `label index:value index:value ...`.
 
 Small sets are stored densely, whose rows are quicker to take. Large ones stay sparse: only a batch
 is ever dense.
@@ -18,7 +18,6 @@ import torch
 from hpctrain.data.array_dataset import ArraySamples
 from hpctrain.data.partition import hold_out
 from hpctrain.data.shared_memory import Survey, free_memory, load_once
-from hpctrain.data.sources.base import at_most
 from hpctrain.data.sources.libsvm_parser import Examples, SparseRows, read_examples
 from hpctrain.data.spec import DataSets, Samples, Spec, Task
 from hpctrain.errors import DataError
@@ -37,19 +36,19 @@ _BLOCK_ROWS = 4096
 _DENSE_BYTES = 1 << 28
 """From this size on examples stay sparse, if that is smaller."""
 _BATCHES_ROWS = 64
-"""So many dense rows at least must find room beside sparse examples."""
+"""Number of dense batch rows that must fit in memory in addition to the sparse examples."""
 _SPARSE = {"ends": np.int64, "indices": np.int32, "values": np.float32}
 """The arrays of `SparseRows`."""
 
 
 @dataclass(frozen=True)
 class SparseSamples:
-    """Rows of a sparse matrix, a `Samples`; a batch is dense.
+    """A `Samples` dataset stored as a sparse matrix, from which dense batches are built.
 
     Args:
-        rows: What is not zero.
-        targets: As of `ArraySamples`.
-        n_features: Columns.
+        rows: The non-zero features.
+        targets: (n,) int64 classes, or (n, 1) float32 values.
+        n_features: The number of columns.
     """
 
     rows: SparseRows
@@ -61,7 +60,7 @@ class SparseSamples:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the rows."""
+        """Memory used by the sparse features and the targets, in bytes."""
         return self.rows.nbytes + self.targets.nbytes
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
@@ -74,8 +73,8 @@ class SparseSamples:
         return None if self.targets.dtype.kind == "f" else self.targets
 
 
-def load(table: Libsvm, node: Communicator, seed: int) -> DataSets:
-    """Collective over the node. `seed` plays no part.
+def load(config: Libsvm, node: Communicator, seed: int) -> DataSets:
+    """Load LIBSVM files into the node's shared memory; `seed` is unused. Collective over the node.
 
     Classes become 0..C-1 in ascending order of their labels in the training file.
 
@@ -83,7 +82,7 @@ def load(table: Libsvm, node: Communicator, seed: int) -> DataSets:
         DataError: a file is missing, corrupt, has a malformed line, an index beyond
             n_features, or a held-out label that training examples lack.
     """
-    shared = load_once(node, lambda: _survey(table))
+    shared = load_once(node, lambda: _survey(config))
     arrays = shared.arrays
     width = shared.facts["n_features"]
     splits: list[Samples] = []
@@ -100,13 +99,14 @@ def load(table: Libsvm, node: Communicator, seed: int) -> DataSets:
     return DataSets(splits[0], splits[1], spec, windows=shared.windows)
 
 
-def _survey(table: Libsvm) -> Survey:
-    train = _read(table, "train")
+def _survey(config: Libsvm) -> Survey:
+    """Parse the LIBSVM files, choose dense or sparse storage, and return the load plan."""
+    train = _read(config, "train")
     values, classes = np.unique(train.labels, return_inverse=True)
-    real = table.task == "regression"
-    if real:
+    regress = config.task == "regression"
+    if regress:
         classes = train.labels
-    elif table.task is None and _measured(train.labels, values):
+    elif config.task is None and _measured(train.labels, values):
         raise DataError(
             f"{train.path}: {len(values)} distinct labels with fractions look like measured "
             'values; set data.task = "regression", or "classification" if they are classes'
@@ -116,46 +116,45 @@ def _survey(table: Libsvm) -> Survey:
             f"{train.path}: {len(values)} distinct label(s); classification needs 2 to "
             f"{_MOST_CLASSES}"
         )
-    if table.test:
-        test = _read(table, "test")
+    if config.test:
+        test = _read(config, "test")
         rows = {"train": np.arange(len(classes)), "test": np.arange(len(test.labels))}
-        held_out = test.labels if real else _known(test, values, train.path)
+        held_out = test.labels if regress else _known(test, values, train.path)
         files = {"train": (train, classes), "test": (test, held_out)}
     else:
-        fraction = _SHARE if table.test_fraction is None else table.test_fraction
-        kept, held = hold_out(
-            None if real else classes, len(classes), fraction, "name a file with data.test"
+        fraction = _SHARE if config.test_fraction is None else config.test_fraction
+        remedy = "name a file with data.test"
+        train_rows, test_rows = hold_out(
+            None if regress else classes, len(classes), fraction, remedy
         )
-        rows = {"train": kept, "test": held}
+        rows = {"train": train_rows, "test": test_rows}
         files = {"train": (train, classes), "test": (train, classes)}
-    rows["train"] = rows["train"][: at_most(len(rows["train"]), table.limit_train)]
-    rows["test"] = rows["test"][: at_most(len(rows["test"]), table.limit_test)]
-    found = max(file.n_features for file, _ in files.values())
-    n_features = table.n_features or found
+    rows = {"train": rows["train"][: config.limit_train], "test": rows["test"][: config.limit_test]}
+    n_features = config.n_features or max(file.n_features for file, _ in files.values())
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     entries = {
         split: int(files[split][0].rows.counts()[chosen].sum()) for split, chosen in rows.items()
     }
     count = sum(map(len, rows.values()))
     dense, sparse = 4 * count * n_features, 8 * (count + sum(entries.values()))
-    stays = sparse < dense and dense > _DENSE_BYTES
+    keep_sparse = sparse < dense and dense > _DENSE_BYTES
     batches = _BATCHES_ROWS * 4 * n_features
     _require_room(train.path, count, n_features, min(dense, sparse + batches))
     for split, chosen in rows.items():
-        if stays:
+        if keep_sparse:
             for part, dtype in _SPARSE.items():
                 length = len(chosen) if part == "ends" else entries[split]
                 shapes[f"{split}_{part}"] = ((length,), dtype)
         else:
             shapes[f"{split}_inputs"] = ((len(chosen), n_features), np.float32)
         shapes[f"{split}_labels"] = (
-            ((len(chosen), 1), np.float32) if real else ((len(chosen),), np.int64)
+            ((len(chosen), 1), np.float32) if regress else ((len(chosen),), np.int64)
         )
 
     def fill(arrays: dict[str, np.ndarray]) -> dict[str, Any]:
         for split, chosen in rows.items():
             examples, mapped = files[split]
-            if stays:
+            if keep_sparse:
                 _write_sparse(examples.rows, chosen, [arrays[f"{split}_{p}"] for p in _SPARSE])
             else:
                 _write_dense(examples.rows, chosen, arrays[f"{split}_inputs"])
@@ -163,18 +162,17 @@ def _survey(table: Libsvm) -> Survey:
             labels[:] = mapped[chosen].reshape(labels.shape)
         return {}
 
-    facts = {"classes": 0 if real else len(values), "n_features": n_features}
-    return Survey(shapes, fill, facts)
+    metadata = {"classes": 0 if regress else len(values), "n_features": n_features}
+    return Survey(shapes, fill, metadata)
 
 
-def _read(table: Libsvm, key: str) -> Examples:
-    return read_examples(
-        table.files()[key], first_index=table.first_index, n_features=table.n_features
-    )
+def _read(config: Libsvm, key: str) -> Examples:
+    path = config.files()[key]
+    return read_examples(path, first_index=config.first_index, n_features=config.n_features)
 
 
 def _measured(labels: np.ndarray, values: np.ndarray) -> bool:
-    """Whether labels have fractions and hardly repeat."""
+    """Return True if labels are fractional and rarely repeat, like regression targets."""
     return bool(np.any(values % 1)) and len(values) > max(20, len(labels) // 10)
 
 
@@ -207,12 +205,12 @@ def _require_room(path: Path, examples: int, n_features: int, need: int) -> None
 
 
 def _known(test: Examples, values: np.ndarray, train_path: Path) -> np.ndarray:
-    """Classes of the held-out labels."""
-    places = np.searchsorted(values, test.labels).clip(max=len(values) - 1)
-    bad = np.flatnonzero(values[places] != test.labels)
+    """Map validation labels to the training set's class indices; raise for an unseen label."""
+    classes = np.searchsorted(values, test.labels).clip(max=len(values) - 1)
+    bad = np.flatnonzero(values[classes] != test.labels)
     if len(bad):
         raise DataError(
             f"{test.path}: line {test.lines[bad[0]]}: label {test.labels[bad[0]]:g} does not occur "
             f"in {train_path}, whose labels are {', '.join(f'{value:g}' for value in values[:20])}"
         )
-    return places
+    return classes

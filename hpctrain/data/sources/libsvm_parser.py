@@ -1,4 +1,4 @@
-"""Reads LIBSVM text: every line is checked, so that a mistake can be named by its line."""
+"""Parses LIBSVM text files, validating every line so that errors can name the line number."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpctrain.data.sources.chunked_text_reader import limited_chunks
 from hpctrain.errors import DataError
 
 _NUMBER = rb"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?"
-"""Each number fits in one way: a line that does not fit is refused at once."""
+"""Matches a number unambiguously, so that a bad line fails without regex backtracking."""
 _LINE = re.compile(rb"\s*" + _NUMBER + rb"(?:\s+\d+:" + _NUMBER + rb")*\s*")
 _PAIR = re.compile(rb"\d+:" + _NUMBER)
 
@@ -27,33 +27,33 @@ _LARGEST = np.finfo(np.float32).max
 
 @dataclass(frozen=True)
 class SparseRows:
-    """Rows of a sparse matrix: row r has the entries from ends[r - 1] to ends[r]."""
+    """A sparse matrix in CSR form: row r has the entries from ends[r - 1] to ends[r]."""
 
     ends: np.ndarray
-    """(n,) int64."""
+    """(n,) int64 offset of the end of each row."""
     indices: np.ndarray
     """(entries,) int32, columns from 0; they ascend within a row."""
     values: np.ndarray
-    """(entries,) float32."""
+    """(entries,) float32 non-zero values."""
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the three arrays."""
+        """Memory used by the offset, index and value arrays, in bytes."""
         return self.ends.nbytes + self.indices.nbytes + self.values.nbytes
 
     def counts(self) -> np.ndarray:
-        """(n,) entries of each row. Local."""
+        """Return the number of stored entries in each row, shape (n,). Local."""
         return np.diff(self.ends, prepend=0)
 
-    def take(self, chosen: np.ndarray) -> SparseRows:
-        """Some rows in this order. Local."""
-        chosen = chosen.astype(np.int64)  # 0 - 1 of unsigned ones is 4294967295
-        starts = np.where(chosen > 0, self.ends[chosen - 1], 0)
-        counts = self.ends[chosen] - starts
+    def take(self, rows: np.ndarray) -> SparseRows:
+        """Return a new sparse matrix with the given rows, in the given order. Local."""
+        rows = rows.astype(np.int64)  # 0 - 1 of unsigned ones is 4294967295
+        starts = np.where(rows > 0, self.ends[rows - 1], 0)
+        counts = self.ends[rows] - starts
         ends = np.cumsum(counts)
         # Of each row the entries from its start on: a running number, moved to where it begins.
-        at = np.arange(counts.sum()) + np.repeat(starts - ends + counts, counts)
-        return SparseRows(ends, self.indices[at], self.values[at])
+        offsets = np.arange(counts.sum()) + np.repeat(starts - ends + counts, counts)
+        return SparseRows(ends, self.indices[offsets], self.values[offsets])
 
     def write(self, dense: np.ndarray) -> None:
         """Write the rows into an array (n, columns) of zeros. Local."""
@@ -63,7 +63,7 @@ class SparseRows:
 
 @dataclass(frozen=True)
 class Examples:
-    """A file's examples."""
+    """The parsed contents of a LIBSVM file: sparse features, labels and line numbers."""
 
     path: Path
     rows: SparseRows
@@ -75,7 +75,7 @@ class Examples:
 
 
 def read_examples(path: Path, *, first_index: int, n_features: int | None) -> Examples:
-    """Check and parse a file. Local.
+    """Parse and validate a LIBSVM file into sparse features and labels. Local.
 
     Raises:
         DataError: names the file, the line and what is wrong with it.
@@ -90,7 +90,7 @@ def read_examples(path: Path, *, first_index: int, n_features: int | None) -> Ex
 
 
 def _blocks(stream: Stream) -> Iterator[tuple[int, list[bytes]]]:
-    """Number of the first line, and lines, piece by piece of a file."""
+    """Yield (number of the first line, complete lines) for each chunk of a file."""
     chunks = limited_chunks(stream)
     number, rest = 1, [without_mark(stream.path, next(chunks, b""))]
     for piece in chunks:
@@ -106,7 +106,7 @@ def _blocks(stream: Stream) -> Iterator[tuple[int, list[bytes]]]:
 def _parse(
     path: Path, first: int, block: list[bytes], first_index: int, n_features: int | None
 ) -> tuple[np.ndarray, ...]:
-    """Of each example: line number, label, number of entries. Of each entry: column and value."""
+    """Parse LIBSVM lines into arrays: (line numbers, labels, entry counts, columns, values)."""
     numbers, counts, texts = [], [], []
     for number, raw in enumerate(block, start=first):
         line = raw.partition(b"#")[0]
@@ -117,11 +117,11 @@ def _parse(
         elif line.strip():
             raise DataError(f"{path}: line {number}: {_fault(line)}")
     # As checked, these are numbers between white space and colons: label, index, value, index ...
-    found = np.fromstring(b" ".join(texts).replace(b":", b" "), np.float64, sep=" ")
+    flat = np.fromstring(b" ".join(texts).replace(b":", b" "), np.float64, sep=" ")
     entries = np.array(counts, np.int64)
     before = np.cumsum(entries) - entries
-    at = 2 * before + np.arange(len(entries))
-    labels, pairs = found[at], np.delete(found, at).reshape(-1, 2)
+    label_at = 2 * before + np.arange(len(entries))
+    labels, pairs = flat[label_at], np.delete(flat, label_at).reshape(-1, 2)
     indices, values = pairs[:, 0], pairs[:, 1]
 
     if len(wrong := np.flatnonzero(np.abs(labels) > _LARGEST)):
@@ -132,7 +132,7 @@ def _parse(
     end = first_index + (n_features or MAX_FEATURES)
     allowed = f"data.n_features = {n_features} (counted from {first_index})"
     limit = f"all that can be: the limit is {MAX_FEATURES:,} features"
-    for bad, why in (
+    for bad, reason in (
         (follows & (np.diff(indices, prepend=0) <= 0), " is not the highest yet: they must ascend"),
         (indices < first_index, _COUNTS_FROM_0),
         (indices >= end, f" is beyond {allowed if n_features else limit}"),
@@ -142,13 +142,13 @@ def _parse(
             entry = int(np.argmax(bad))
             row = int(np.searchsorted(before, entry, side="right")) - 1
             index = _shown(texts[row].split()[1 + entry - before[row]].partition(b":")[0])
-            raise DataError(f"{path}: line {numbers[row]}: index {index}{why}")
+            raise DataError(f"{path}: line {numbers[row]}: index {index}{reason}")
     columns = (indices - first_index).astype(np.int32)
     return np.array(numbers, np.int64), labels, entries, columns, values.astype(np.float32)
 
 
 def _fault(line: bytes) -> str:
-    """What is wrong with a line that is no example."""
+    """Describe the syntax error in a malformed LIBSVM line."""
     label, *pairs = line.split()
     form = "an example is 'label index:value index:value ...' with numbers"
     if not re.fullmatch(_NUMBER, label):

@@ -1,4 +1,4 @@
-"""Language modelling over a text file, by bytes, by characters or by the tokens of a tokenizer.
+"""Loads a text file for language modelling, as bytes, characters or tokenizer tokens.
 
 A plain file taken by bytes is mapped into memory; the system reads what is used, and all ranks of a
 node share it. Other texts are unpacked and encoded once per node into shared memory.
@@ -14,7 +14,6 @@ import numpy as np
 
 from hpctrain.data.file_io import Stream, is_packed, without_mark
 from hpctrain.data.shared_memory import Survey, load_once
-from hpctrain.data.sources.base import at_most
 from hpctrain.data.sources.corpus import Codebook, Corpus, TextSamples
 from hpctrain.data.sources.tokenizer import TokenizedText, load_tokenizer, vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
@@ -28,14 +27,14 @@ _SHARE = 0.1
 """Held out when neither `test` nor `test_fraction` is given."""
 
 
-def load(table: Text, node: Communicator, seed: int) -> DataSets:
-    """Collective over the node.
+def load(config: Text, node: Communicator, seed: int) -> DataSets:
+    """Load the training and validation text as token windows. Collective over the node.
 
     Raises:
         DataError: a file is missing, corrupt, too short or not UTF-8, or the held-out text has
             a character that the training text lacks.
     """
-    shared = load_once(node, lambda: _survey(table))
+    shared = load_once(node, lambda: _survey(config))
     parts = {}
     for split in ("train", "test"):
         if split in shared.arrays:
@@ -43,33 +42,31 @@ def load(table: Text, node: Communicator, seed: int) -> DataSets:
         else:
             path, start, stop = shared.facts["mapped"][split]
             parts[split] = np.memmap(path, np.uint8, "r", start, (stop - start,))
-    spec = Spec("language", (table.context,), "int64", shared.facts["n_tokens"])
-    return DataSets(
-        TextSamples(parts["train"], table.context, seed),
-        TextSamples(parts["test"], table.context),
-        spec,
-        windows=shared.windows,
-    )
+    spec = Spec("language", (config.context,), "int64", shared.facts["n_tokens"])
+    train = TextSamples(parts["train"], config.context, seed)
+    test = TextSamples(parts["test"], config.context)
+    return DataSets(train, test, spec, windows=shared.windows)
 
 
-def _survey(table: Text) -> Survey:
-    paths = table.files()
-    tokenizer = load_tokenizer(table.tokenizer) if table.tokenizer else None
-    train = _open(table, paths["train"], tokenizer)
-    test = _open(table, paths["test"], tokenizer) if table.test else None
+def _survey(config: Text) -> Survey:
+    """Open the text files, build the vocabulary, and return the plan that loads the tokens."""
+    paths = config.files()
+    tokenizer = load_tokenizer(config.tokenizer) if config.tokenizer else None
+    train = _open(config, paths["train"], tokenizer)
+    test = _open(config, paths["test"], tokenizer) if config.test else None
     parts = {
-        "train": _cut(table, "train", train, 0, train.count if test else _border(table, train)),
-        "test": _cut(table, "test", test, 0, test.count)
+        "train": _cut(config, "train", train, 0, train.count if test else _border(config, train)),
+        "test": _cut(config, "test", test, 0, test.count)
         if test
-        else _cut(table, "test", train, _border(table, train), train.count),
+        else _cut(config, "test", train, _border(config, train), train.count),
     }
     n_tokens, vocabulary = 256, None
-    held = parts["test"]
-    if isinstance(train, Corpus) and isinstance(held.file, Corpus) and table.tokens == "char":
+    valid = parts["test"]
+    if isinstance(train, Corpus) and isinstance(valid.file, Corpus) and config.tokens == "char":
         stop = parts["train"].stop
         known = {code for code, first in train.first_seen.items() if first < stop}
-        if len(known) < len(train.first_seen):  # some stand behind the part that is taken
-            known |= train.first_seen.keys() & held.file.within(held.start, held.stop)
+        if len(known) < len(train.first_seen):  # some occur only after the training range
+            known |= train.first_seen.keys() & valid.file.within(valid.start, valid.stop)
         vocabulary = sorted(known)
         n_tokens = len(vocabulary)
     if n_tokens > 2**16:
@@ -88,43 +85,41 @@ def _survey(table: Text) -> Survey:
         codebook = Codebook(vocabulary) if vocabulary is not None else None
         for corpus in (train, test):
             if isinstance(corpus, Corpus | TokenizedText):
-                mine = [
-                    (arrays[split], part) for split, part in parts.items() if part.file is corpus
-                ]
-                _encode(corpus, codebook, mine)
+                dests = [(arrays[key], part) for key, part in parts.items() if part.file is corpus]
+                _encode(corpus, codebook, dests)
         return {}
 
     return Survey(shapes, fill, {"mapped": mapped, "n_tokens": n_tokens})
 
 
-def _open(table: Text, path: Path, tokenizer: Any) -> _File:
+def _open(config: Text, path: Path, tokenizer: Any) -> _File:
     if tokenizer is not None:
         return TokenizedText.read(path, tokenizer)
-    if table.tokens == "char" or is_packed(path):
-        return Corpus.read(path, by_character=table.tokens == "char")
+    if config.tokens == "char" or is_packed(path):
+        return Corpus.read(path, by_character=config.tokens == "char")
     with Stream(path) as stream:
-        without_mark(path, stream.read(4))  # says now, with its name, if it cannot be read
+        without_mark(path, stream.read(4))  # fail early, with the path, if it is unreadable
     return _Plain(path, path.stat().st_size)
 
 
-def _border(table: Text, file: _File) -> int:
-    fraction = _SHARE if table.test_fraction is None else table.test_fraction
+def _border(config: Text, file: _File) -> int:
+    """Return the token position at which the validation part of the training file starts."""
+    fraction = _SHARE if config.test_fraction is None else config.test_fraction
     return file.count - int(file.count * fraction)
 
 
-def _cut(table: Text, split: str, file: _File, start: int, stop: int) -> _Part:
-    """The part of a file that a split takes, as far as its limit lets it."""
-    limit = table.limit_train if split == "train" else table.limit_test
+def _cut(config: Text, split: str, file: _File, start: int, stop: int) -> _Part:
+    """Return a split's token range, cut to its sample limit; raise if it holds no window."""
+    limit = config.limit_train if split == "train" else config.limit_test
+    shifted = split == "train"
     if limit is not None:
-        shifted = split == "train"
-        wanted = TextSamples.tokens_for(limit, table.context, shifted=shifted)
-        stop = start + at_most(stop - start, wanted)
-    least = TextSamples.tokens_for(1, table.context, shifted=split == "train")
+        stop = min(stop, start + TextSamples.tokens_for(limit, config.context, shifted=shifted))
+    least = TextSamples.tokens_for(1, config.context, shifted=shifted)
     if stop - start < least:
-        unit = "token" if table.tokenizer else table.tokens
+        unit = "token" if config.tokenizer else config.tokens
         raise DataError(
             f"{file.path}: {stop - start} {unit}s for the {split} part; one window with "
-            f"data.context = {table.context} needs {least}. Use a longer text or a shorter "
+            f"data.context = {config.context} needs {least}. Use a longer text or a shorter "
             "context"
         )
     return _Part(file, start, stop)
@@ -132,7 +127,7 @@ def _cut(table: Text, split: str, file: _File, start: int, stop: int) -> _Part:
 
 @dataclass(frozen=True)
 class _Plain:
-    """An uncompressed file that is taken by bytes: mapped, not read."""
+    """An uncompressed byte-level text file, which is memory-mapped instead of read."""
 
     path: Path
     count: int
@@ -143,6 +138,8 @@ _File = _Plain | Corpus | TokenizedText
 
 @dataclass(frozen=True)
 class _Part:
+    """The range of tokens in a text file that one split uses."""
+
     file: _File
     start: int
     stop: int
@@ -153,11 +150,11 @@ def _encode(
     codebook: Codebook | None,
     targets: list[tuple[np.ndarray, _Part]],
 ) -> None:
-    """Write the tokens of each part into its array, letting the text go piece by piece."""
-    for place, codes in corpus.release():
+    """Write each token range into its array, freeing the text chunk by chunk."""
+    for offset, codes in corpus.release():
         for array, part in targets:
-            first, last = max(part.start, place), min(part.stop, place + len(codes))
+            first, last = max(part.start, offset), min(part.stop, offset + len(codes))
             if first < last:
-                piece = codes[first - place : last - place]
+                piece = codes[first - offset : last - offset]
                 tokens = piece if codebook is None else codebook.encode(piece, corpus.path, first)
                 array[first - part.start : last - part.start] = tokens

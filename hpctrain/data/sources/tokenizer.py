@@ -1,4 +1,4 @@
-"""Text as the tokens of a Hugging Face tokenizer."""
+"""Tokenizes text files with a Hugging Face tokenizer."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ def load_tokenizer(name: str) -> Any:
 
 
 def vocabulary_size(tokenizer: Any) -> int:
-    """Return one more than the largest token. Local."""
+    """Return the tokenizer's vocabulary size: its largest token id plus one. Local."""
     return int(max(tokenizer.get_vocab().values())) + 1
 
 
 @dataclass
 class TokenizedText:
-    """The tokens of a file, in pieces."""
+    """The token ids of a text file, held as a list of chunks."""
 
     path: Path
     pieces: list[np.ndarray]
@@ -73,7 +73,7 @@ class TokenizedText:
         return cls(path, pieces, sum(map(len, pieces)))
 
     def release(self) -> Iterator[tuple[int, np.ndarray]]:
-        """Yield the position and the tokens of each piece once, and free its memory."""
+        """Yield (position, token ids) for each chunk once, freeing the chunk afterwards."""
         position = 0
         while self.pieces:
             piece = self.pieces.pop(0)
@@ -82,7 +82,7 @@ class TokenizedText:
 
 
 def _texts(path: Path) -> Iterator[str]:
-    """Yield the text of a file in pieces that end after a line, or else before a blank."""
+    """Yield a UTF-8 file's text in chunks that end after a newline, or else before a space."""
     decoder, rest = codecs.getincrementaldecoder("utf-8")(), ""
     with Stream(path) as stream:
         block = without_mark(path, stream.read(_PIECE_BYTES))
