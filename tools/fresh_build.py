@@ -1,4 +1,4 @@
-"""The build of a wheel, named in pyproject.toml."""
+"""The setuptools build command that pyproject.toml uses to build the wheel."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class FreshBuild(build):  # type: ignore[misc] # setuptools has no types
     """Builds into an empty folder, and adds the files that container images are built from."""
 
     def run(self) -> None:
-        """Empty the folder, since a wheel holds all that lies there, then build into it."""
+        """Empty the build folder, whose stale files would end up in the wheel, then build."""
         shutil.rmtree(self.build_lib, ignore_errors=True)
         super().run()
         for pattern in IMAGE_FILES:

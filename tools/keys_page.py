@@ -1,4 +1,4 @@
-"""Writes docs/keys.md, every key of a configuration and field of the record.
+"""Generates docs/keys.md, the reference of all configuration keys and metrics fields.
 
 python tools/keys_page.py
 """
@@ -25,7 +25,7 @@ Schema = Mapping[str, Any]
 
 
 def make_page(schema: Schema) -> str:
-    """The whole page. Keys that all kinds of a table have stand once, before the kinds."""
+    """Render the page as Markdown. Keys that all kinds of a section share are listed once."""
     tables = {name: _tables(key, schema) for name, key in schema["properties"].items()}
     top = {name: schema["properties"][name] for name, kinds in tables.items() if not kinds}
     lines = [START, "## At the top of the file\n", *_rows({"properties": top, "required": []})]
@@ -38,7 +38,7 @@ def make_page(schema: Schema) -> str:
 
 
 def _record() -> list[str]:
-    """The fields of metrics.jsonl. Those that all lines have stand once, before the others."""
+    """Render the fields of metrics.jsonl, starting with those that all rows share."""
     first, *others = FIELDS.values()
     shared = [name for name in first if all(fields.get(name) == first[name] for fields in others)]
     groups = {"Every line": {name: first[name] for name in shared}}
@@ -53,7 +53,7 @@ def _record() -> list[str]:
 
 
 def _table(name: str, kinds: list[Schema], schema: Schema) -> list[str]:
-    """The keys of a table, then those of its kinds and of the tables inside it."""
+    """Render a configuration section: its shared keys, then its kinds and subsections."""
     if len(kinds) == 1:
         return _rows(kinds[0])
     first = kinds[0]["properties"]
@@ -63,22 +63,22 @@ def _table(name: str, kinds: list[Schema], schema: Schema) -> list[str]:
         if key != "kind" and all(kind["properties"].get(key) == first[key] for kind in kinds)
     ]
     lines = ["Keys of every kind:\n", *_rows(kinds[0], shared)] if shared else []
-    seen: list[tuple[str, dict[str, Any]]] = []
+    rendered: list[tuple[str, dict[str, Any]]] = []
     for kind in kinds:
-        own = {k: v for k, v in kind["properties"].items() if k != "kind" and k not in shared}
-        named = "function" if "args" in own else "Class"
-        word = kind["properties"]["kind"].get("const", f"package.module:{named}")
-        lines.append(f'### {name}: kind = "{word}"\n')
-        for earlier, keys in seen:
-            if len(keys) > 5 and keys.items() <= own.items():
+        kind_keys = {k: v for k, v in kind["properties"].items() if k != "kind" and k not in shared}
+        named = "function" if "args" in kind_keys else "Class"
+        kind_name = kind["properties"]["kind"].get("const", f"package.module:{named}")
+        lines.append(f'### {name}: kind = "{kind_name}"\n')
+        for earlier, keys in rendered:
+            if len(keys) > 5 and keys.items() <= kind_keys.items():
                 lines.append(f'The keys of "{earlier}", and:\n')
-                own = {key: value for key, value in own.items() if key not in keys}
-        seen.append((word, own))
-        rows = _rows(kind, list(own)) if own else []
+                kind_keys = {key: value for key, value in kind_keys.items() if key not in keys}
+        rendered.append((kind_name, kind_keys))
+        rows = _rows(kind, list(kind_keys)) if kind_keys else []
         if kind.get("additionalProperties"):
             rows.append(f"{'A' if named == 'function' else 'Your'} class has keys of its own.\n")
         lines += rows or ["No more keys.\n"]
-        for key in own:
+        for key in kind_keys:
             if inner := _tables(kind["properties"][key], schema):
                 many = kind["properties"][key].get("type") == "array"
                 heading = f"[[{name}.{key}]]" if many else f"[{name}.{key}]"
@@ -87,7 +87,7 @@ def _table(name: str, kinds: list[Schema], schema: Schema) -> list[str]:
 
 
 def _tables(key: Schema, schema: Schema) -> list[Schema]:
-    """The tables that a key may hold; none where it is a plain value."""
+    """Return the schemas of the sections that a key may hold; none for a plain value."""
     if "$ref" in key:
         return [schema["$defs"][key["$ref"].rpartition("/")[2]]]
     choices = key.get("oneOf", key.get("anyOf", [key["items"]] if "items" in key else []))
@@ -95,7 +95,7 @@ def _tables(key: Schema, schema: Schema) -> list[Schema]:
 
 
 def _rows(table: Schema, keys: list[str] | None = None) -> list[str]:
-    """A Markdown table of these keys, or of all."""
+    """Render the given keys of a section, or all of them, as a Markdown table."""
     lines = ["| key | default | |", "|---|---|---|"]
     for name in table["properties"] if keys is None else keys:
         key = table["properties"][name]
@@ -103,7 +103,7 @@ def _rows(table: Schema, keys: list[str] | None = None) -> list[str]:
         default = "" if value is None else f"`{json.dumps(value)}`"
         if name in table.get("required", []):
             default = "required"
-        others = [f"`{json.dumps(word)}`" for word in key.get("enum", []) if word != value]
+        others = [f"`{json.dumps(choice)}`" for choice in key.get("enum", []) if choice != value]
         text = " ".join(key.get("description", "").split()).replace("|", "\\|")
         either = f" Or {', '.join(others)}." if others else ""
         lines.append(f"| `{name}` | {default} | {text}{either} |")

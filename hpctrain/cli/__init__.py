@@ -1,1 +1,1 @@
-"""Sub-commands of the command line that are more than a few lines; main.py registers them."""
+"""The `hpctrain` command line: one module per subcommand, all registered in main.py."""

@@ -1,55 +1,44 @@
-"""`hpctrain calibrate`."""
+"""The `hpctrain calibrate` command, which measures a run's critical batch size."""
 
 from __future__ import annotations
 
 from functools import partial
-from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
+from hpctrain.cli.arguments import Checkpoint, Set
 from hpctrain.cli.output import let_errors_speak, load_run, say
 from hpctrain.launch.submit_options import MAX_COUNT
 
 
 def calibrate(
-    checkpoint: Annotated[
-        Path,
-        typer.Argument(
-            metavar="RUN|STEP", help="A run folder (its newest checkpoint) or a checkpoint in one."
-        ),
-    ],
+    checkpoint: Checkpoint,
     most: Annotated[
-        int,
-        typer.Option(
-            metavar="16", max=MAX_COUNT, help="Batches up to so many times the run's own."
-        ),
+        int, typer.Option(metavar="16", max=MAX_COUNT, help="Largest multiple of the run's batch.")
     ] = 16,
     samples: Annotated[
         int | None,
         typer.Option(
-            help="Samples of each branch. Default: half an epoch, at least 8 of the largest steps."
+            help="Samples per trial. Default: half an epoch, at least 8 of the largest batches."
         ),
     ] = None,
     lr: Annotated[
         Literal["linear", "sqrt", "adascale", "none"] | None,
-        typer.Option(
-            help="How the step size follows the batch. Default: linear for sgd, sqrt for adamw."
-        ),
+        typer.Option(help="Learning rate scaling rule. Default: linear for sgd, sqrt for adamw."),
     ] = None,
     tolerance: Annotated[
         str, typer.Option(metavar="0.01|1%", help="How much higher a larger batch's loss may be.")
     ] = "0.01",
-    set_: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="table.key=value", help="Override one value of the run's."),
-    ] = None,
+    set_: Set = None,
 ) -> None:
-    """Find the critical batch of a run: mpirun -n 4 hpctrain calibrate runs/a.
+    """Find the critical batch size of a run.
 
-    From a checkpoint, train over the same samples with batches of 1, 2, 4, ... times the run's; the
-    largest whose loss keeps up is the critical batch. Writes calibration.json into the run folder
-    and changes nothing else there.
+    Starting from a checkpoint, it trains on the same samples with 1, 2, 4, ... times the run's
+    batch size. The critical batch size is the largest whose loss stays within the tolerance. It
+    writes calibration.json into the run folder and changes nothing else there.
+
+    Example: mpirun -n 4 hpctrain calibrate runs/a
     """
     from hpctrain.analysis.critical_batch_result import CalibrationRequest, Tolerance
     from hpctrain.analysis.critical_batch_search import calibrate as find_critical_batch
@@ -65,11 +54,11 @@ def calibrate(
             "one of its checkpoints"
         )
     loaded = load_run(run, set_ or [])
-    wanted = CalibrationRequest(most, samples, lr, Tolerance.parse(tolerance))
+    request = CalibrationRequest(most, samples, lr, Tolerance.parse(tolerance))
 
-    def body(world: World) -> bool:
-        tell = partial(say, flush=True)
-        return find_critical_batch(world, loaded, checkpoint, wanted, tell) is not None
+    def run_search(world: World) -> bool:
+        log = partial(say, flush=True)
+        return find_critical_batch(world, loaded, checkpoint, request, log) is not None
 
     let_errors_speak()
-    raise typer.Exit(EXIT_COMPLETE if on_all_ranks(body) else EXIT_STOPPED)
+    raise typer.Exit(EXIT_COMPLETE if on_all_ranks(run_search) else EXIT_STOPPED)

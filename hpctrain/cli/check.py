@@ -1,14 +1,13 @@
-"""`hpctrain check`."""
+"""The `hpctrain check` command, which validates a configuration file."""
 
 from __future__ import annotations
 
-import sys
 from typing import Annotated
 
 import typer
 
 from hpctrain.cli.arguments import Config, Set
-from hpctrain.cli.output import say
+from hpctrain.cli.output import print_notice, say
 from hpctrain.errors import DataError
 from hpctrain.launch.submit_options import MAX_COUNT
 
@@ -19,15 +18,14 @@ def check(
     ranks: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            max=MAX_COUNT,
-            help="Also say what memory each of so many ranks needs; reads data.",
+            min=1, max=MAX_COUNT, help="Also estimate memory for N ranks; reads the data."
         ),
     ] = None,
 ) -> None:
-    """Validate a configuration without MPI or GPU.
+    """Validate a configuration without MPI or a GPU.
 
-    It also warns if the data files are missing on this machine, and reads a table of up to 32 MiB.
+    It also warns if the data files are missing on this machine, and parses tabular data files of up
+    to 32 MiB.
     """
     from hpctrain.config.loader import load
 
@@ -46,7 +44,7 @@ def check(
         flush=True,
     )
     if missing:
-        say(f"hpctrain: warning: {missing}", file=sys.stderr)
+        print_notice(f"warning: {missing}")
     if ranks:
         from hpctrain.analysis.memory_estimate import memory_need
 

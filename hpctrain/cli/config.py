@@ -1,4 +1,4 @@
-"""`hpctrain config` and `hpctrain schema`."""
+"""The `hpctrain config` and `hpctrain schema` commands, which print configurations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def config(
     config: Config = None,
     set_: Set = None,
     origin: Annotated[
-        bool, typer.Option("--origin", help="One line per value with the layer that set it.")
+        bool, typer.Option("--origin", help="Show which file or option set each value.")
     ] = False,
     example: Annotated[
         str | None,
@@ -41,14 +41,14 @@ def config(
 
     loaded = load(config, set_ or [])
     if not origin:
-        # A file names its run; one made of this text then names its own.
+        # The default name comes from the file name, so a saved copy should get its own.
         named = ("name",) in loaded.origins
         say(to_toml(loaded.run, without=() if named else ["name"]), end="")
         return
     rows = list(loaded.rows())
     width = max(len(f"{key} = {value}") for key, value, _ in rows)
-    for key, value, where in rows:
-        say(f"{f'{key} = {value}':<{width}}  # {where}")
+    for key, value, origin_name in rows:
+        say(f"{f'{key} = {value}':<{width}}  # {origin_name}")
 
 
 def _example_list() -> str:
@@ -70,7 +70,7 @@ def _example_list() -> str:
 
 
 def schema() -> None:
-    """Print the JSON schema of a configuration file, for editor completion."""
+    """Print the configuration's JSON schema, for editor completion."""
     import json
 
     from hpctrain.config.loader import file_schema

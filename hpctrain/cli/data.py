@@ -1,9 +1,7 @@
-"""`hpctrain data`."""
+"""The `hpctrain data` command, which downloads and verifies the examples' data sets."""
 
 from __future__ import annotations
 
-import signal
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,16 +17,10 @@ from hpctrain.units import size_text
 def data(
     name: Annotated[
         str | None,
-        typer.Argument(
-            metavar="NAME", help="A data set, or an example that uses it. Default: list them."
-        ),
+        typer.Argument(metavar="NAME", help="A data set or an example. Default: list data sets."),
     ] = None,
     root: Annotated[
-        str,
-        typer.Option(
-            metavar="DIR",
-            help="The data folder. Default: $HPCTRAIN_DATA, else the working directory.",
-        ),
+        str, typer.Option(metavar="DIR", help="Data folder. Default: $HPCTRAIN_DATA, else ./")
     ] = "",
     mirror: Annotated[
         str | None,
@@ -48,11 +40,13 @@ def data(
     from hpctrain.data.dataset_registry import NOVELS, NOVELS_FILES, NOVELS_RECIPE, PUBLISHED
     from hpctrain.data.download import download, url_of, verified_copy
     from hpctrain.data.file_io import Root, with_endings
+    from hpctrain.launch.install.command_runner import exit_on_signals
 
     if name is None:
         width = max(map(len, PUBLISHED))
-        for each in PUBLISHED.values():
-            say(f"{each.name:<{width}}  {size_text(each.size_bytes):>8}  {each.description}")
+        for dataset in PUBLISHED.values():
+            size = size_text(dataset.size_bytes)
+            say(f"{dataset.name:<{width}}  {size:>8}  {dataset.description}")
         say(f"{NOVELS:<{width}}  {'':>8}  no publisher: `hpctrain data {NOVELS}` says what to do")
         return
     data_set, search = _data_set_named(name), Root.of(root)
@@ -71,10 +65,10 @@ def data(
             say(f"{path}: already there, checksum correct", flush=True)
             continue
         replaces = Root(search.folders[:1], search.chosen_by).first([file.path])
-        with _exit_on_signals(), _progress_bar(Path(file.path).name, file.size_bytes) as advance:
+        with exit_on_signals(), _progress_bar(Path(file.path).name, file.size_bytes) as advance:
             path = download(file, url, search.folders[0], advance)
-        remark = "; it replaces a file with a wrong checksum" if replaces else ""
-        say(f"{path}: {size_text(file.size_bytes)}, checksum correct{remark}", flush=True)
+        note = "; it replaces a file with a wrong checksum" if replaces else ""
+        say(f"{path}: {size_text(file.size_bytes)}, checksum correct{note}", flush=True)
     if search.folders[0].resolve() not in [folder.resolve() for folder in Root.of("").folders]:
         say(f"training finds these files with data.root or $HPCTRAIN_DATA = {search.folders[0]}")
 
@@ -119,16 +113,3 @@ def _progress_bar(label: str, size_bytes: int) -> Iterator[Callable[[int], None]
     with progress.Progress(*columns, console=console, transient=True, disable=hidden) as bar:
         task = bar.add_task(label, total=size_bytes)
         yield lambda n_bytes: bar.advance(task, n_bytes)
-
-
-@contextmanager
-def _exit_on_signals() -> Iterator[None]:
-    """Turn `kill` and a closed terminal into an exception, so that a partial file is removed."""
-    fatal = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) == signal.SIG_DFL]
-    for number in fatal:
-        signal.signal(number, lambda received, _: sys.exit(128 + received))
-    try:
-        yield
-    finally:
-        for number in fatal:
-            signal.signal(number, signal.SIG_DFL)

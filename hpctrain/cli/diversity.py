@@ -1,4 +1,4 @@
-"""`hpctrain diversity`."""
+"""The `hpctrain diversity` command, which measures gradient diversity."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from hpctrain.cli.arguments import Set
 from hpctrain.cli.output import let_errors_speak, load_run, make_console
 from hpctrain.launch.submit_options import MAX_COUNT
 
@@ -14,44 +15,35 @@ from hpctrain.launch.submit_options import MAX_COUNT
 def diversity(
     config: Annotated[
         Path | None,
-        typer.Argument(
-            metavar="CONFIG.toml", help="Default: that of the run, else the built-in digits run."
-        ),
+        typer.Argument(metavar="CONFIG.toml", help="Default: the run's, else the built-in one."),
     ] = None,
     checkpoint: Annotated[
         Path | None,
         typer.Option(
-            metavar="RUN|STEP",
-            help="A run folder (its newest checkpoint) or a checkpoint. Default: the initial "
-            "parameters.",
+            metavar="RUN|STEP", help="Run folder or checkpoint. Default: initial weights."
         ),
     ] = None,
-    set_: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="table.key=value", help="As for train; may be repeated."),
-    ] = None,
+    set_: Set = None,
     samples: Annotated[
-        int | None, typer.Option(metavar="N", help="Take so many at random. Default: all.")
+        int | None, typer.Option(metavar="N", help="Use N random samples. Default: all.")
     ] = None,
     erank: Annotated[
         int,
         typer.Option(
-            "--erank",
-            metavar="N",
-            min=0,
-            max=MAX_COUNT,
-            help="Effective rank of so many gradients; 0: leave out.",
+            metavar="N", min=0, max=MAX_COUNT, help="Gradients for the effective rank; 0: skip it."
         ),
     ] = 256,
-    layers: Annotated[bool, typer.Option("--layers", help="A line for each parameter.")] = False,
+    layers: Annotated[bool, typer.Option("--layers", help="Add a row per parameter.")] = False,
     json_: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Write every number there too.")
+        Path | None, typer.Option("--json", metavar="FILE", help="Also write all results there.")
     ] = None,
 ) -> None:
-    """Measure gradient diversity on the training set: mpirun -n 4 hpctrain diversity CONFIG.toml.
+    """Measure gradient diversity (noise scale) on the training set.
 
-    Every sample's own gradient is taken, so it costs several passes over the set; the ranks share
-    the work. Nothing is trained.
+    It computes per-sample gradients, which costs as much as several epochs; the ranks share the
+    work. Nothing is trained.
+
+    Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
     """
     from hpctrain.analysis.diversity import measure_run
     from hpctrain.analysis.diversity_report import show
@@ -67,19 +59,19 @@ def diversity(
     run = None if checkpoint is None else run_of(checkpoint)
     loaded = load_run(run, set_ or []) if run and not config else load(config, set_ or [])
 
-    def body(world: World) -> None:
-        found = measure_run(
+    def measure_and_report(world: World) -> None:
+        result = measure_run(
             loaded, world, checkpoint=checkpoint, samples=samples, rank_samples=erank
         )
         if world.comm.rank > 0:
             return
-        show(found, make_console(), layers=layers)
+        show(result, make_console(), layers=layers)
         if json_ is not None:
             try:
-                write_durably(json_, f"{found.to_json()}\n".encode())
+                write_durably(json_, f"{result.to_json()}\n".encode())
             except OSError as error:
                 raise WriteError(f"--json {json_}: {reason(error)}") from None
 
     let_errors_speak()
-    on_all_ranks(body)
+    on_all_ranks(measure_and_report)
     raise typer.Exit(EXIT_COMPLETE)

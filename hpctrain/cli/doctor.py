@@ -1,4 +1,4 @@
-"""`hpctrain doctor` and `hpctrain topology`."""
+"""The `hpctrain doctor` and `hpctrain topology` commands, which diagnose a cluster."""
 
 from __future__ import annotations
 
@@ -7,26 +7,25 @@ from typing import Annotated
 
 import typer
 
+from hpctrain.cli.arguments import Json
 from hpctrain.cli.output import let_errors_speak, make_console, say
-
-Json = Annotated[bool, typer.Option("--json", help="Print JSON (docs/doctor.md) instead.")]
 
 
 def doctor(
-    out: Annotated[Path, typer.Option(metavar="FOLDER", help="Where run folders will go.")] = Path(
-        "runs"
-    ),
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Parent of run folders.")] = Path("runs"),
     json_: Json = False,
     mpi: Annotated[
-        bool, typer.Option("--mpi", help="Start MPI although no known launcher is seen.")
+        bool, typer.Option("--mpi", help="Start MPI under an unknown launcher.")
     ] = False,
-    limit: Annotated[
-        str, typer.Option(metavar="2m", help="Give up after so long, with code 69.")
-    ] = "2m",
+    limit: Annotated[str, typer.Option(metavar="2m", help="Timeout; then exit with 69.")] = "2m",
 ) -> None:
-    """Examine what a run would meet here: mpirun -n 4 hpctrain doctor, or alone on a login node.
+    """Check this machine or job for problems, and suggest fixes.
 
-    One line per finding and its remedy. Exit code 0, or 69 if a run would fail.
+    It prints one line per finding, with its remedy, and exits with 0, or with 69 if a run would
+    fail. Run it alone on a login node, or under a launcher. docs/doctor.md describes the JSON
+    output.
+
+    Example: mpirun -n 4 hpctrain doctor
     """
     from hpctrain.doctor.report import Report
     from hpctrain.doctor.run_doctor import run
@@ -48,24 +47,29 @@ def doctor(
 def topology(
     groups: Annotated[
         str,
-        typer.Option(metavar="node|numa|switch|world|size:N|nodes:N", help="What makes a group."),
+        typer.Option(
+            metavar="node|numa|switch|world|size:N|nodes:N", help="How to group the ranks."
+        ),
     ] = "node",
     full: Annotated[bool, typer.Option("--full", help="Draw every node.")] = False,
     json_: Json = False,
 ) -> None:
-    """Draw switches, nodes, NUMA domains, ranks and groups: mpirun -n 4 hpctrain topology."""
+    """Draw the switches, nodes, NUMA domains, ranks and groups.
+
+    Example: mpirun -n 4 hpctrain topology
+    """
     from hpctrain.doctor.topology_checks import draw, remarks
     from hpctrain.doctor.topology_command import Survey, run
     from hpctrain.errors import EXIT_COMPLETE
 
-    def show(found: Survey) -> int:
+    def show(survey: Survey) -> int:
         if json_:
-            say(found.to_json(), flush=True)
+            say(survey.to_json(), flush=True)
             return EXIT_COMPLETE
         console = make_console()
-        console.print(draw(found.levels, found.groups, full=full))
-        for remark in remarks(found.levels.topology, found.levels.switches):
-            console.print(remark)
+        console.print(draw(survey.levels, survey.groups, full=full))
+        for warning in remarks(survey.levels.topology, survey.levels.switches):
+            console.print(warning)
         return EXIT_COMPLETE
 
     let_errors_speak()

@@ -1,12 +1,10 @@
-"""`hpctrain evaluate`."""
+"""The `hpctrain evaluate` command, which evaluates a checkpoint on the validation set."""
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Annotated
-
 import typer
 
+from hpctrain.cli.arguments import Checkpoint, Json, Set
 from hpctrain.cli.output import let_errors_speak, load_run, say
 
 _NOTHING_IS_TRAINED = (
@@ -17,20 +15,16 @@ _NOTHING_IS_TRAINED = (
     "topology.groups=node",
     "batch.kind=fixed",
 )
-"""So any number of ranks will do, whatever the run's rules ask for."""
+"""Overrides that turn off training-only settings, so that any world size can evaluate a run."""
 
 
-def evaluate(
-    run: Annotated[
-        Path, typer.Argument(metavar="RUN|STEP", help="A run folder, or one of its checkpoints.")
-    ],
-    set_: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="table.key=value", help="As for train: other data, say."),
-    ] = None,
-    json_: Annotated[bool, typer.Option("--json", help="Print JSON instead.")] = False,
-) -> None:
-    """Measure a run's model on the held-out set: mpirun -n 4 hpctrain evaluate runs/a."""
+def evaluate(run: Checkpoint, set_: Set = None, json_: Json = False) -> None:
+    """Evaluate a run's model on the validation set.
+
+    Use --set to evaluate on other data.
+
+    Example: mpirun -n 4 hpctrain evaluate runs/a
+    """
     import json
     from dataclasses import asdict
 
@@ -45,11 +39,11 @@ def evaluate(
         raise UsageError(f"{run}: no run folder, and no checkpoint in one")
     loaded = load_run(folder, [*(set_ or []), *_NOTHING_IS_TRAINED])
     let_errors_speak()
-    found = on_all_ranks(lambda world: evaluate_run(loaded, world, run))
+    evaluation = on_all_ranks(lambda world: evaluate_run(loaded, world, run))
     if json_:
-        say(json.dumps(asdict(found)))
+        say(json.dumps(asdict(evaluation)))
     else:
-        say(f"{found.checkpoint}: {found.samples:,} held-out samples")
-        for name, value in found.results.items():
+        say(f"{evaluation.checkpoint}: {evaluation.samples:,} held-out samples")
+        for name, value in evaluation.results.items():
             say(f"{name:<9} {shown(name, value) if name == 'accuracy' else f'{value:.6g}'}")
     raise typer.Exit(EXIT_COMPLETE)

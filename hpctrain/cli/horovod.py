@@ -1,4 +1,4 @@
-"""`hpctrain horovod`."""
+"""The `hpctrain horovod` command, which builds and installs Horovod."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ def horovod() -> None:
     C++17 compiler and mpicxx on PATH, and takes a few minutes. The wheel is kept in
     ~/.cache/hpctrain/wheels. Run the command again after you change torch, MPI or the CUDA toolkit.
     """
-    from hpctrain.launch.install.command_runner import end_on_sigterm
+    from hpctrain.launch.install.command_runner import exit_on_signals
     from hpctrain.launch.install.horovod_build import install_horovod
 
-    end_on_sigterm()
-    install_horovod()
+    with exit_on_signals():
+        install_horovod()

@@ -1,52 +1,63 @@
-"""Options of a command from tables of `launch/submit_options.py`, and limits that commands share."""
+"""Generates the typer options of `hpctrain submit`, and defines limits that commands share."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
+from inspect import Parameter
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from hpctrain.launch.submit_options import JobOptions, Row, rows
+from hpctrain.launch.submit_options import JobOptions, Request, Row, rows
 
 MAX_LOCAL_RANKS = 1024
 """The limit for ranks that a command starts on this machine."""
 MAX_PLANNED_RANKS = 65_536
 MAX_INTERVAL_S = 86_400
+SUBMIT_SECTIONS = {
+    "What to run": "set out name ddp container env",
+    "Cluster": "scheduler site launcher queue account qos directive",
+    "Resources": "nodes ranks_per_node gpus_per_node cpus_per_rank time mem constraint exclusive",
+    "Job arrays": "seeds grid at_once",
+    "Requeueing and failures": "after_stop signal_lead max_attempts max_failures spare min_nodes",
+}
+"""The options of `hpctrain submit` under their headings, in the order of its help."""
+_HEADINGS = {name: heading for heading, names in SUBMIT_SECTIONS.items() for name in names.split()}
 
 
-def takes(*tables: type) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """For a command with `**options`: the command line has every option of these tables."""
-
-    def with_options(command: Callable[..., None]) -> Callable[..., None]:
-        signature = inspect.signature(command, eval_str=True)
-        own = [one for one in signature.parameters.values() if one.kind is not one.VAR_KEYWORD]
-        of_job = {row.name for row in rows(JobOptions)}
-        more = [_parameter(row, row.name in of_job) for row in rows(*tables)]
-        command.__signature__ = signature.replace(parameters=[*own, *more])  # type: ignore[attr-defined]
-        return command
-
-    return with_options
+def add_submit_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Decorate a typer command that takes `**options` so that it accepts every submit option."""
+    signature = inspect.signature(command, eval_str=True)
+    declared = [p for p in signature.parameters.values() if p.kind is not p.VAR_KEYWORD]
+    added = {spec.name: _parameter(spec, False) for spec in rows(Request)}
+    added |= {spec.name: _parameter(spec, True) for spec in rows(JobOptions)}
+    ordered = [added[name] for name in {**_HEADINGS, **added}]
+    command.__signature__ = signature.replace(parameters=[*declared, *ordered])  # type: ignore[attr-defined]
+    return command
 
 
-def _parameter(row: Row, of_job: bool) -> inspect.Parameter:
-    """As typer reads it; None where it is not given and the site's profile may say more."""
-    option, several = row.option, row.kind == Sequence[str]
+def _parameter(spec: Row, has_site_default: bool) -> Parameter:
+    """Convert an option's spec into a function parameter that typer understands.
+
+    An option that a site profile can set defaults to None, so that the profile's value applies.
+    """
+    option, repeatable = spec.option, spec.kind == Sequence[str]
     text = option.help
     if option.only:
         text = f"{option.only.upper()}: {text[:1].lower()}{text[1:]}"
-    if of_job and row.default:
-        text = f"{text} Default: {row.default}.".strip()
-    names = [row.flag, *option.also.split()]
-    if row.kind is bool:
+    if has_site_default and spec.default:
+        text = f"{text} Default: {spec.default}.".strip()
+    names = [spec.flag, *option.also.split()]
+    if spec.kind is bool:
         names = ["/".join(names)]
-    found = typer.Option(*names, help=text, metavar=option.metavar, min=option.least)
-    kind = list[str] if several else row.kind
-    default = None if of_job or several else row.default
-    return inspect.Parameter(
-        row.name,
-        inspect.Parameter.KEYWORD_ONLY,
-        default=default,
-        annotation=Annotated[kind | None if default is None else kind, found],
+    metavar = option.metavar or {int: "N", str: "NAME", Path: "DIR"}.get(spec.kind)
+    heading = _HEADINGS.get(spec.name)
+    info = typer.Option(
+        *names, help=text, metavar=metavar, min=option.least, rich_help_panel=heading
     )
+    kind = list[str] if repeatable else spec.kind
+    default = None if has_site_default or repeatable else spec.default
+    hint = Annotated[kind | None if default is None else kind, info]  # type: ignore[valid-type]
+    return Parameter(spec.name, Parameter.KEYWORD_ONLY, default=default, annotation=hint)

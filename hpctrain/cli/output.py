@@ -1,4 +1,4 @@
-"""Where commands print, under a launcher too."""
+"""Terminal output of the commands: safe printing, rich consoles, and stderr under a launcher."""
 
 from __future__ import annotations
 
@@ -19,14 +19,17 @@ if TYPE_CHECKING:
 
 
 def say(text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None = None) -> None:
-    """Print text that a run folder, another program or another person may have written. Local.
+    """Print untrusted text, such as a run folder's contents, with control characters escaped.
+
+    Local.
 
     Args:
-        text: Control characters in it are shown as symbols, and characters that the locale cannot
-            encode as escapes that TOML understands.
-        end: What follows it.
-        flush: Whether it has to be seen at once.
-        file: Where to; None: standard output.
+        text: Its control characters are shown as symbols, and characters that the locale cannot
+            encode
+            as TOML escape sequences.
+        end: Appended to the text, as for `print`.
+        flush: Flush the stream afterwards.
+        file: The stream to write to; None: standard output.
     """
     text = printable(text)
     stream = file or sys.stdout
@@ -37,30 +40,36 @@ def say(text: str, *, end: str = "\n", flush: bool = False, file: TextIO | None 
     print(text, end=end, flush=flush, file=stream)
 
 
+def print_notice(text: str) -> None:
+    """Print a note or a warning to stderr, prefixed with the program's name. Local."""
+    say(f"hpctrain: {text}", file=sys.stderr)
+
+
 def _in_ascii(character: str) -> str:
     code = ord(character)
     return character if code < 0x80 else f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
 
 
 def load_run(run: Path, overrides: Sequence[str]) -> Loaded:
-    """The configuration of a run folder. Local.
+    """Load the configuration of a run folder. Local.
 
-    Says first what it calls that lies elsewhere: the folder may come from somebody else.
+    It first lists the user-defined functions outside the project that the configuration imports,
+    because the folder may come from somebody else.
 
     Raises:
-        ConfigError: as `load`.
+        ConfigError: The configuration is invalid.
     """
     from hpctrain.config.loader import load, merged
     from hpctrain.config_base import functions_from_elsewhere
 
     tree, _, _ = merged(run / "config.toml", overrides)
     for function in functions_from_elsewhere(tree, run.parent):
-        say(f"hpctrain: the run's configuration calls {function}", file=sys.stderr)
+        print_notice(f"the run's configuration calls {function}")
     return load(run / "config.toml", overrides)
 
 
 def make_console() -> Console:
-    """Colours at a terminal, plain text elsewhere, ASCII where the locale is not UTF-8. Local."""
+    """Create a rich console: colour on a terminal, ASCII if the locale is not UTF-8. Local."""
     import os
 
     from hpctrain.runs import console
@@ -72,9 +81,9 @@ def make_console() -> Console:
 
 
 def let_errors_speak() -> None:
-    """Before MPI starts. Local.
+    """Restore stderr on ranks above 0 and cancel the startup timeout, before MPI starts. Local.
 
-    Ranks above 0 were hushed; what goes wrong on one of them alone must be heard.
+    Those ranks were muted at startup, but from here on an error may occur on one rank alone.
     """
     startup_timeout.over()
     if launch_from_environment().rank > 0 and sys.__stderr__ is not None:

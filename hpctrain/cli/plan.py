@@ -1,12 +1,14 @@
-"""`hpctrain plan`."""
+"""The `hpctrain plan` command, which forecasts how a configuration scales to more nodes."""
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from hpctrain.cli.arguments import Config, Json, Set
 from hpctrain.cli.options import MAX_PLANNED_RANKS
 from hpctrain.cli.output import let_errors_speak, say
 from hpctrain.errors import UsageError
@@ -15,41 +17,39 @@ if TYPE_CHECKING:
     from hpctrain.analysis.plan.cost_model import Network
     from hpctrain.transport.communicator import Communicator
 
+_cluster = partial(typer.Option, rich_help_panel="Target cluster")
+_batch = partial(typer.Option, rich_help_panel="Batch size")
+
 
 def plan(
-    config: Annotated[
-        Path | None,
-        typer.Argument(metavar="CONFIG.toml", help="Default: the built-in digits run."),
-    ] = None,
-    nodes: Annotated[str, typer.Option(metavar="1,2,4,8", help="Numbers of nodes.")] = "1,2,4,8",
+    config: Config = None,
+    nodes: Annotated[str, _cluster(metavar="1,2,4,8", help="Node counts to compare.")] = "1,2,4,8",
     ranks_per_node: Annotated[
-        int | None,
-        typer.Option(min=1, max=MAX_PLANNED_RANKS, help="Default: as many as are started here."),
+        int | None, _cluster(min=1, max=MAX_PLANNED_RANKS, help="Default: as many as run here.")
     ] = None,
     link: Annotated[
-        str,
-        typer.Option(metavar="25gbit,2us", help="Between nodes: rate, and latency if not TCP's."),
+        str, _cluster(metavar="25gbit,2us", help="Inter-node bandwidth, and latency if not TCP's.")
     ] = "",
     network: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="What `doctor --json` printed on two nodes.")
+        Path | None, _cluster(metavar="FILE", help="Output of `doctor --json` on two nodes.")
     ] = None,
     batch: Annotated[
-        str, typer.Option(metavar="256,1024", help="Batches to try. Default: the run's own.")
+        str, _batch(metavar="256,1024", help="Global batch sizes to compare. Default: the run's.")
     ] = "",
     noise: Annotated[
-        float | None,
-        typer.Option(min=1.0, help="B_S, as `hpctrain status` says: larger batches need more."),
+        float | None, _batch(min=1.0, help="Gradient diversity B_S, from `hpctrain status`.")
     ] = None,
-    set_: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="table.key=value", help="Override one value."),
-    ] = None,
-    json_: Annotated[bool, typer.Option("--json", help="Print JSON instead.")] = False,
+    set_: Set = None,
+    json_: Json = False,
 ) -> None:
-    """Forecast steps, bytes and node-hours on other numbers of nodes, by four methods.
+    """Forecast step time, traffic and node-hours for more nodes.
 
-    One process trains for some steps as if it were one of many. Started on all ranks of a node,
-    mpirun -n 4 hpctrain plan my.toml, it measures them side by side; on two nodes the link too.
+    It compares four communication methods. One process trains for a few steps as if it were one of
+    many. If it is started on all ranks of a node, it measures them side by side; on two nodes it
+    also measures the network. With --noise it allows for the extra samples that larger batches
+    need.
+
+    Example: mpirun -n 4 hpctrain plan my.toml --nodes 1,2,4,8 --link 25gbit
     """
     counts, batches = _numbers("--nodes", nodes), _numbers("--batch", batch)
     if counts[-1] * (ranks_per_node or 1) > MAX_PLANNED_RANKS:
@@ -59,50 +59,51 @@ def plan(
 
     if link and network:
         raise UsageError("give --link or --network, not both")
-    known = parse_link(link) if link else read_doctor(network) if network else None
+    given_network = parse_link(link) if link else read_doctor(network) if network else None
 
     from hpctrain.analysis.plan.format_plan import HEADINGS, conclusion, row, to_json
     from hpctrain.analysis.plan.planner import Question, forecasts
     from hpctrain.transport.launcher_env import launch_from_environment
 
-    def trials(comm: Communicator | None, found: Network, beside: int) -> None:
-        def tell(line: str) -> None:
+    def run_forecasts(comm: Communicator | None, network_model: Network, local_ranks: int) -> None:
+        def log(line: str) -> None:
             if (comm is None or comm.rank == 0) and not json_:
                 say(line, flush=True)
 
-        question = Question(counts, ranks_per_node or beside, batches, noise)
-        together = comm.barrier if comm else lambda: None
-        done = []
-        tell(HEADINGS)
-        for one in forecasts(config, set_ or [], question, found, tell, together):
-            done.append(one)
-            tell(row(one))
+        question = Question(counts, ranks_per_node or local_ranks, batches, noise)
+        barrier = comm.barrier if comm else lambda: None
+        results = []
+        log(HEADINGS)
+        for forecast in forecasts(config, set_ or [], question, network_model, log, barrier):
+            results.append(forecast)
+            log(row(forecast))
         if json_ and (comm is None or comm.rank == 0):
-            say(to_json(done))
-        if done:
-            tell("\n" + "\n".join(conclusion(done)))
+            say(to_json(results))
+        if results:
+            log("\n" + "\n".join(conclusion(results)))
 
     let_errors_speak()
     if launch_from_environment().family == "none":
-        trials(None, known or from_measured([], 1), 1)
+        run_forecasts(None, given_network or from_measured([], 1), 1)
         return
     from hpctrain.doctor.network_bandwidth import measure
     from hpctrain.trainer.builder import World
     from hpctrain.trainer.entrypoint import on_all_ranks
 
-    def body(world: World) -> None:
+    def measure_and_forecast(world: World) -> None:
         comm = world.comm
-        found = known or from_measured(measure(comm), comm.topology.n_nodes)
-        trials(comm, found, comm.topology.node_of.count(0))
+        network_model = given_network or from_measured(measure(comm), comm.topology.n_nodes)
+        run_forecasts(comm, network_model, comm.topology.node_of.count(0))
 
-    on_all_ranks(body)
+    on_all_ranks(measure_and_forecast)
 
 
 def _numbers(option: str, text: str) -> list[int]:
+    """Parse an option's comma-separated positive integers into a sorted list."""
     try:
-        found = sorted({int(word) for word in text.split(",") if word.strip()})
+        numbers = sorted({int(item) for item in text.split(",") if item.strip()})
     except ValueError:
-        found = [0]
-    if any(number < 1 for number in found) or (option == "--nodes" and not found):
+        numbers = [0]
+    if any(number < 1 for number in numbers) or (option == "--nodes" and not numbers):
         raise UsageError(f"{option} {text}: give whole numbers from 1 on, as in 1,2,4")
-    return found
+    return numbers

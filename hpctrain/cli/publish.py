@@ -1,33 +1,30 @@
-"""`hpctrain publish`."""
+"""The `hpctrain publish` command, which uploads a run's metrics to an experiment tracker."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from hpctrain.cli.arguments import RunArgument
 from hpctrain.cli.options import MAX_INTERVAL_S
 from hpctrain.cli.output import say
 
 
 def publish(
-    run: Annotated[Path, typer.Argument(metavar="RUN", help="The run folder.")],
-    to: Annotated[str, typer.Option(metavar="mlflow|wandb", help="The tracker.")],
-    project: Annotated[str, typer.Option(help="Experiment or project there.")] = "hpctrain",
-    url: Annotated[str, typer.Option(help="Of its server. Default: as its variables say.")] = "",
+    run: RunArgument,
+    to: Annotated[str, typer.Option(metavar="mlflow|wandb", help="The experiment tracker.")],
+    project: Annotated[str, typer.Option(help="MLflow experiment or W&B project.")] = "hpctrain",
+    url: Annotated[str, typer.Option(help="Server URL. Default: from its variables.")] = "",
     every: Annotated[
         float,
-        typer.Option(
-            min=0,
-            max=MAX_INTERVAL_S,
-            help="Again every so many seconds, until the run ends; 0: once.",
-        ),
+        typer.Option(min=0, max=MAX_INTERVAL_S, help="Repeat at this interval in s; 0: only once."),
     ] = 0.0,
 ) -> None:
-    """Send a run's record to MLflow or Weights & Biases, from a login node.
+    """Upload a run's metrics to MLflow or Weights & Biases.
 
-    The same command sends what is new since. Nothing of it runs inside the job.
+    Run it on a login node; nothing of it runs inside the job. Repeating the command uploads only
+    the new metrics. With --every it does so until the run ends.
     """
     from hpctrain.analysis.publish import TRACKERS, connect, follow
     from hpctrain.analysis.publish import publish as send
@@ -38,5 +35,5 @@ def publish(
     if every:
         follow(run, to, lambda: connect(to, url, project), every, say)
         return
-    count, known = send(run, to, connect(to, url, project))
-    say(f"{count} steps sent to {to}, project {project}, run {known}")
+    count, run_id = send(run, to, connect(to, url, project))
+    say(f"{count} steps sent to {to}, project {project}, run {run_id}")

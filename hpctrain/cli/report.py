@@ -1,4 +1,4 @@
-"""`hpctrain report`."""
+"""The `hpctrain report` command, which compares runs in a table and an HTML page."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.output import say
+from hpctrain.cli.output import print_notice, say
 from hpctrain.units import size_text
 
 
@@ -23,23 +23,23 @@ def report(
             "first run.",
         ),
     ] = None,
-    page: Annotated[bool, typer.Option("--page/--no-page", help="Write the page too.")] = True,
-    json: Annotated[bool, typer.Option("--json", help="Print the rows alone, as JSON.")] = False,
+    page: Annotated[bool, typer.Option("--page/--no-page", help="Write the HTML page.")] = True,
+    json: Annotated[bool, typer.Option("--json", help="Print only the rows, as JSON.")] = False,
     each: Annotated[
-        str, typer.Option(metavar="evaluation|step", help="What has a row in .csv and JSON.")
+        str, typer.Option(metavar="evaluation|step", help="One CSV or JSON row for each.")
     ] = "evaluation",
     by: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help="Compare at the best value of this number that all runs reached; -NAME where less "
+            help="Compare at the best value of this metric that all runs reached; -NAME if lower "
             "is better. It is also charted first. Default: evaluate.keep_best, accuracy or loss.",
         ),
     ] = "",
 ) -> None:
-    """Compare what runs recorded: a table here, and a page with charts to keep or send.
+    """Compare runs in a table and an HTML page with charts.
 
-    Runs may still be under way. The page needs no network, and nothing but a browser. --json and
+    The runs may still be in progress. The page is self-contained and needs no network. --json and
     --out FILE.csv give the rows of hpctrain.read instead.
     """
     import sys
@@ -55,36 +55,34 @@ def report(
     kind = out.suffix.lower() if out else ".html"
     if kind not in (".html", ".htm", ".csv", ".json"):
         raise UsageError(f"--out {out}: end its name in .html (a page), .csv or .json (rows)")
-    what = export_rows.known_each(each)
-    folders, without = recorded_runs(runs)
-    if without:
-        say(
-            f"hpctrain: no record yet that can be read: {', '.join(map(one_line, without))}",
-            file=sys.stderr,
-        )
+    row_kind = export_rows.known_each(each)
+    folders, unreadable = recorded_runs(runs)
+    if unreadable:
+        print_notice(f"no readable metrics yet: {', '.join(map(one_line, unreadable))}")
     histories = load_histories(folders)
     if json:
-        say(export_rows.as_json(export_rows.rows_of(histories, what)), end="")
+        say(export_rows.as_json(export_rows.rows_of(histories, row_kind)), end="")
     else:
         say(as_text(*compare(histories, by)))
     if not out and (json or not page):
         return
     target = out or folders[0] / "report.html"
     if kind in (".csv", ".json"):
-        found = export_rows.rows_of(histories, what)
-        text = export_rows.as_csv(found) if kind == ".csv" else export_rows.as_json(found)
-        told = f"rows  {target}  ({len(found):,}; pandas.read_{kind[1:]} opens it)"
+        rows = export_rows.rows_of(histories, row_kind)
+        text = export_rows.as_csv(rows) if kind == ".csv" else export_rows.as_json(rows)
+        summary = f"rows  {target}  ({len(rows):,}; pandas.read_{kind[1:]} opens it)"
     else:
         text = charts(histories, [_configuration(folder) for folder in folders], by)
-        told = f"page  {target}  ({size_text(len(text.encode()))}; opens in any browser)"
+        summary = f"page  {target}  ({size_text(len(text.encode()))}; opens in any browser)"
     try:
         target.write_text(text, "utf-8")
     except OSError as error:
         raise WriteError(f"{target}: cannot be written: {error.strerror}") from error
-    say(f"\n{one_line(told)}", file=sys.stderr if json else None)
+    say(f"\n{one_line(summary)}", file=sys.stderr if json else None)
 
 
 def _configuration(run: Path) -> str:
+    """Return the text of a run's config.toml, or "" if it has none."""
     from hpctrain.runs.bounded_read import read_small
 
     file = run / "config.toml"

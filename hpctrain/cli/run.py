@@ -1,33 +1,29 @@
-"""`hpctrain run`."""
+"""The `hpctrain run` command, which starts a user's training script on every rank."""
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from hpctrain.cli.output import let_errors_speak, say
+from hpctrain.cli.arguments import Walltime
+from hpctrain.cli.output import let_errors_speak, print_notice
+from hpctrain.errors import UsageError
 
 
 def run(
     program: Annotated[
         list[str] | None,
-        typer.Argument(
-            metavar="PROGRAM", help="With its arguments. A file .py is run by this Python."
-        ),
+        typer.Argument(metavar="PROGRAM", help="Command line; a .py file is run by this Python."),
     ] = None,
     out: Annotated[
         Path | None,
-        typer.Option(help="Run folder; what it holds is continued. Default: that of `track`."),
+        typer.Option(help="Run folder, resumed if it exists. Default: that of `track`."),
     ] = None,
-    walltime: Annotated[
-        str | None,
-        typer.Option(
-            metavar="30m", help="Save and exit 75 before this much time has passed: 90, 30m, 4h."
-        ),
-    ] = None,
+    walltime: Walltime = None,
     ddp: Annotated[
         bool,
         typer.Option(
@@ -37,24 +33,24 @@ def run(
         ),
     ] = False,
 ) -> None:
-    """Run a script of your own: mpirun -n 4 hpctrain run --out runs/a train.py --lr 0.1.
+    """Run your own training script, also one with DDP or FSDP.
 
-    --out and --walltime are for scripts that call hpctrain.track, or track of what hpctrain.attach
-    or hpctrain.reconcile returns. Without options `python train.py` does the same.
+    --out and --walltime apply to scripts that call hpctrain.track, or the track method of the
+    handle that hpctrain.attach or hpctrain.reconcile returns. Without options it is the same as
+    `python train.py`.
+
+    Example: mpirun -n 4 hpctrain run --out runs/a train.py --lr 0.1
     """
-    import os
-
     from hpctrain.custom_loop.env_vars import OUT, START_FOLDER, WALLTIME
-    from hpctrain.errors import UsageError
     from hpctrain.trainer.stop_request import hold_for_script
     from hpctrain.transport.compile_caches import keep_caches_private
     from hpctrain.units import option_seconds
 
-    words = list(program or ())
-    if not words:
+    argv = list(program or ())
+    if not argv:
         raise UsageError("give the program: hpctrain run --out runs/a train.py --lr 0.1")
-    if words[0].endswith(".py"):
-        words.insert(0, sys.executable)
+    if argv[0].endswith(".py"):
+        argv.insert(0, sys.executable)
     os.environ[START_FOLDER] = os.getcwd()
     if out is not None:
         out = out.expanduser()
@@ -66,16 +62,13 @@ def run(
     keep_caches_private()
     hold_for_script()
     try:
-        os.execvp(words[0], words)
+        os.execvp(argv[0], argv)
     except OSError as error:
-        raise UsageError(f"{words[0]}: cannot be started: {error.strerror}") from None
+        raise UsageError(f"{argv[0]}: cannot be started: {error.strerror}") from None
 
 
 def _set_for_torch(folder: Path) -> None:
-    """Collective. The variables that torch.distributed reads."""
-    import os
-
-    from hpctrain.errors import UsageError
+    """Set the environment variables that torch.distributed reads, like torchrun. Collective."""
     from hpctrain.launch import torch_env
     from hpctrain.transport.launcher_env import launch_from_environment, torch_launcher
 
@@ -86,7 +79,7 @@ def _set_for_torch(folder: Path) -> None:
         )
     let_errors_speak()
     launch = launch_from_environment()
-    found = torch_env.variables(launch, folder, sys.argv[1:])
-    if launch.rank == 0 and (old := [name for name in found if name in os.environ]):
-        say(f"hpctrain: --ddp sets {', '.join(old)} anew", file=sys.stderr)
-    os.environ.update(found)
+    env = torch_env.variables(launch, folder, sys.argv[1:])
+    if launch.rank == 0 and (overwritten := [name for name in env if name in os.environ]):
+        print_notice(f"--ddp sets {', '.join(overwritten)} anew")
+    os.environ.update(env)

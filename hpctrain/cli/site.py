@@ -1,56 +1,50 @@
-"""`hpctrain site`: the clusters that `hpctrain submit` knows."""
+"""The `hpctrain site` commands, which list and create the site profiles for `hpctrain submit`."""
 
 from __future__ import annotations
 
+import re
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from hpctrain.cli.help_format import SectionedCommand, SectionedGroup
 from hpctrain.cli.output import say
+from hpctrain.errors import BackendError, UsageError, WriteError
+from hpctrain.launch.submit_options import Request, request
 
-if TYPE_CHECKING:
-    from hpctrain.launch.submit_options import Request
-
-app = typer.Typer(no_args_is_help=True, help="Profiles of clusters, for hpctrain submit --site.")
+app = typer.Typer(cls=SectionedGroup, no_args_is_help=True, help="List and create site profiles.")
+_trial = partial(typer.Option, rich_help_panel="Test job")
 
 
 @app.command(name="list")
 def list_() -> None:
-    """Name, title and file of all profiles that --site finds."""
+    """List the name, title and file of every site profile."""
     from hpctrain.launch.site_profile import known_sites, load_site
 
-    known = known_sites()
-    width = max(map(len, known))
-    for name, path in known.items():
+    profiles = known_sites()
+    width = max(map(len, profiles))
+    for name, path in profiles.items():
         say(f"{name:<{width}}  {load_site(name).title or path}")
         say(f"{'':<{width}}  {path}")
 
 
-@app.command()
+@app.command(cls=SectionedCommand)
 def new(
     name: Annotated[str, typer.Argument(metavar="NAME", help="A short name, for --site NAME.")],
-    try_: Annotated[
-        bool,
-        typer.Option(
-            "--try", help="Submit a job of one minute too, and say what it saw: hpctrain doctor."
-        ),
-    ] = False,
-    nodes: Annotated[int, typer.Option(min=1, help="For --try.")] = 2,
-    gpus_per_node: Annotated[str, typer.Option(metavar="[KIND:]N", help="For --try.")] = "0",
-    queue: Annotated[str | None, typer.Option("--queue", "--partition", help="For --try.")] = None,
-    account: Annotated[str | None, typer.Option(help="For --try.")] = None,
+    try_: Annotated[bool, _trial("--try", help="Submit a one-minute `hpctrain doctor`.")] = False,
+    nodes: Annotated[int, _trial(min=1, help="Number of nodes.")] = 2,
+    gpus_per_node: Annotated[str, _trial(metavar="[KIND:]N", help="GPUs per node.")] = "0",
+    queue: Annotated[str | None, _trial("--queue", "--partition", help="Queue to use.")] = None,
+    account: Annotated[str | None, _trial(help="The account to charge.")] = None,
 ) -> None:
-    """Write a profile of this cluster, from what its login node says.
+    """Create a site profile for this cluster from its login node.
 
-    Load the modules that your environment needs first: the profile takes them over. One that is
-    there stays as it is; --try then tries it, as after a correction.
+    First load the modules that your environment needs: the profile records them. An existing
+    profile is not overwritten; --try then only tests it, for example after you have edited it.
     """
-    import re
-
-    from hpctrain.errors import UsageError, WriteError
     from hpctrain.launch.site_wizard import draft
-    from hpctrain.launch.submit_options import request
 
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise UsageError(f"{name!r}: letters, digits, '.', '_' and '-', at most 64")
@@ -65,30 +59,29 @@ def new(
         say(text, end="")
         say(f"\nwritten: {path}")
     elif not try_:
-        raise UsageError(
-            f"{path} is there already: change it, try it (--try), or take another name"
-        )
+        raise UsageError(f"{path} is there already: edit it, test it (--try), or use another name")
     if try_:
-        asked = {"nodes": nodes, "gpus_per_node": gpus_per_node, "queue": queue, "account": account}
-        _try(path, request(asked))
+        options = {
+            "nodes": nodes,
+            "gpus_per_node": gpus_per_node,
+            "queue": queue,
+            "account": account,
+        }
+        _try(path, request(options))
     say(f"next: hpctrain submit my.toml --site {name} --dry-run")
 
 
-def _try(profile: Path, wanted: Request) -> None:
-    """Wait for a job at this site and print what it printed.
+def _try(profile: Path, resources: Request) -> None:
+    """Submit a test job with this site profile, wait for it, and print its output.
 
     Raises:
-        BackendError: it ended with an error, or the scheduler refused it.
+        BackendError: The job failed, or the scheduler rejected it.
     """
-    from hpctrain.errors import BackendError
     from hpctrain.launch.site_wizard import exit_code, said_by, submit_trial
 
-    job = submit_trial(profile, wanted)
+    job = submit_trial(profile, resources)
     folder = job.script.parent
-    say(
-        f"job {job.id} tries it; Ctrl-C leaves it alone, and its log will be in {folder}/",
-        flush=True,
-    )
+    say(f"job {job.id} tests it; Ctrl-C leaves it running; its log is in {folder}/", flush=True)
     try:
         job.wait(every_s=2.0)
     except KeyboardInterrupt:
@@ -98,4 +91,4 @@ def _try(profile: Path, wanted: Request) -> None:
     if code := exit_code(log):
         raise BackendError(f"the job ended with {code}: correct {profile}, and call this again")
     if code is None:
-        raise BackendError(f"the job wrote no end into {folder}/: the scheduler may say why")
+        raise BackendError(f"the job logged no exit code in {folder}/: the scheduler may say why")

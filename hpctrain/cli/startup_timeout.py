@@ -1,4 +1,7 @@
-"""Until MPI starts nobody watches a rank: where files do not answer, it says so, and ends."""
+"""Warns about a startup that hangs before MPI is initialised, and exits after an hour.
+
+The usual cause is an unresponsive file system. No other watchdog runs at this stage.
+"""
 
 from __future__ import annotations
 
@@ -12,32 +15,32 @@ from hpctrain.runs.io_timeout import LONGEST_S, SAYS_AFTER_S
 _timers: list[threading.Timer] = []
 
 
-def begin(say: Callable[[str], None], after_s: float = SAYS_AFTER_S) -> None:
-    """Local. From here to `over` this process imports, and looks at what the command names.
+def begin(warn: Callable[[str], None], after_s: float = SAYS_AFTER_S) -> None:
+    """Start the timers that warn about a slow startup, and exit with code 73 after an hour. Local.
 
-    After an hour it ends with code 73.
+    They cover the imports and the reading of the command's files, until `cancel_timers`.
 
     Args:
-        say: Takes a sentence.
-        after_s: When it is told that this takes long.
+        warn: Prints a message.
+        after_s: Seconds until the warning.
     """
 
     def give_up() -> None:
-        say("gave up after an hour: a file system does not answer. Run the same command again")
+        warn("gave up after an hour: a file system does not answer. Run the same command again")
         os._exit(EXIT_CANNOT_WRITE)
 
-    slow = (
+    slow_message = (
         "still starting: the processors are busy, or the file system of the program, or of a file "
         "or folder that the command names, is slow or does not answer"
     )
-    for seconds, act in ((after_s, lambda: say(slow)), (LONGEST_S, give_up)):
-        timer = threading.Timer(seconds, act)
+    for seconds, action in ((after_s, lambda: warn(slow_message)), (LONGEST_S, give_up)):
+        timer = threading.Timer(seconds, action)
         timer.daemon = True
         timer.start()
         _timers.append(timer)
 
 
 def over() -> None:
-    """Local. MPI starts now, or the command has ended."""
+    """Cancel the startup timers, because MPI is about to start or the command has ended. Local."""
     while _timers:
         _timers.pop().cancel()

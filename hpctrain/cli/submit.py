@@ -1,44 +1,37 @@
-"""`hpctrain submit`."""
+"""The `hpctrain submit` command, which writes and submits a SLURM or PBS job script."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from hpctrain.cli.options import takes
-from hpctrain.cli.output import say
-from hpctrain.launch.submit_options import JobOptions, Request, request
+from hpctrain.cli.arguments import Config
+from hpctrain.cli.options import add_submit_options
+from hpctrain.cli.output import print_notice, say
+from hpctrain.launch.submit_options import request
 
 
-@takes(Request, JobOptions)
+@add_submit_options
 def submit(
     context: typer.Context,
-    config: Annotated[
-        Path | None,
-        typer.Argument(metavar="CONFIG.toml", help="Default: the built-in digits run."),
-    ] = None,
+    config: Config = None,
     dry_run: Annotated[
         bool,
-        typer.Option(
-            "--dry-run",
-            help="Print the script, and write and submit nothing. Where SLURM answers, it checks "
-            "the script (sbatch --test-only).",
-        ),
+        typer.Option("--dry-run", help="Only print the script; sbatch --test-only checks it."),
     ] = False,
     **options: Any,
 ) -> None:
-    """Write a job script for SLURM or PBS, keep it in runs/NAME.job, and submit it.
+    """Write a SLURM or PBS job script and submit it.
 
-    The job writes a checkpoint before its time limit and continues, for up to --max-attempts.
+    The script is kept in runs/NAME.job. The job writes a checkpoint before its time limit and is
+    requeued, for up to --max-attempts. Options that are not given come from the site profile.
 
-    Options that are not given come from the site's profile.
+    To submit a script that calls hpctrain.track or sync.track, omit CONFIG.toml and put its command
+    line after --.
 
-    To submit a script that calls hpctrain.track or sync.track, omit CONFIG.toml and end with: --
-    python train.py
+    Example: hpctrain submit --scheduler slurm --nodes 4 -- python train.py
     """
     from hpctrain.errors import UsageError
     from hpctrain.launch import submit as launch
@@ -48,39 +41,35 @@ def submit(
     if context.obj == []:
         raise UsageError("give the program after --: hpctrain submit ... -- python train.py")
 
-    words = ("hpctrain", *(word for word in sys.argv[1:] if word != "--dry-run"))
+    argv = ("hpctrain", *(argument for argument in sys.argv[1:] if argument != "--dry-run"))
     profile, job = job_for(
-        request(options, config=config, program=tuple(context.obj or ()), command=words)
+        request(options, config=config, program=tuple(context.obj or ()), command=argv)
     )
-    asked = SCHEDULERS[profile.scheduler]
-    if job.container and (remark := launch.check_image(job, profile)):
-        _remark(remark)
-    for remark in filter(None, (launch.budget_left(job), launch.few_cores(job))):
-        _remark(remark)
+    scheduler = SCHEDULERS[profile.scheduler]
+    if job.container and (note := launch.check_image(job, profile)):
+        print_notice(note)
+    for note in filter(None, (launch.budget_left(job), launch.few_cores(job))):
+        print_notice(note)
     if dry_run:
         text = launch.render(job, profile)
         say(text, end="", flush=True)
         _warn(job.warnings)
-        if said := asked.verdict(text):
-            _remark(said)
+        if message := scheduler.verdict(text):
+            print_notice(message)
         return
     script = launch.keep_job(job, profile)
-    twice = launch.same_name(job, profile)
+    duplicate = launch.same_name(job, profile)
     _warn(job.warnings)
     say(f"script      {script}")
-    job_id, cluster = asked.submit(script)
-    at = f"{profile.scheduler}{cluster and f', cluster {cluster}'}"
+    job_id, cluster = scheduler.submit(script)
+    location = f"{profile.scheduler}{cluster and f', cluster {cluster}'}"
     folder = job.out + ("-seed-N" if job.seeds else "-SETTINGS" if job.grid else "")
-    say(f"job         {job_id} ({at}), its log in {job.folder}/")
+    say(f"job         {job_id} ({location}), its log in {job.folder}/")
     say(f"run folder  {folder}: hpctrain status, hpctrain stop, hpctrain logs")
-    for said in filter(None, (twice, asked.doubt(job_id, cluster))):
-        _remark(said)
+    for message in filter(None, (duplicate, scheduler.doubt(job_id, cluster))):
+        print_notice(message)
 
 
-def _warn(warnings: Sequence[str]) -> None:
+def _warn(warnings: tuple[str, ...]) -> None:
     for text in warnings:
-        _remark(f"warning: {text}")
-
-
-def _remark(text: str) -> None:
-    say(f"hpctrain: {text}", file=sys.stderr)
+        print_notice(f"warning: {text}")

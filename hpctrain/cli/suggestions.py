@@ -1,4 +1,4 @@
-"""What somebody meant who typed a command that there is not. Loaded only then."""
+"""Suggests corrections for a mistyped command line. Imported only after a parse error."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SUBMIT = {
     "-o": "--out for the run's folder; the job's own output lies in runs/NAME.job",
     "--output": "--out for the run's folder; the job's own output lies in runs/NAME.job",
 }
-"""sbatch's and qsub's options that have a name here."""
+"""Options of sbatch and qsub, and their equivalents in `hpctrain submit`."""
 _ALL = {
     "-o": "--out",
     "--output": "--out",
@@ -35,63 +35,63 @@ _ALL = {
 }
 
 
-def answer(error: Any, words: Sequence[str]) -> str:
-    """The message for the person who typed `words`. Local.
+def answer(error: Any, argv: Sequence[str]) -> str:
+    """Turn a command-line parse error into a one-line message with a suggested fix. Local.
 
     Args:
-        error: The command line parser's.
-        words: From the command on.
+        error: The exception that typer's parser raised.
+        argv: The arguments, starting with the command's name.
     """
-    said = str(error.format_message()).removesuffix(".")
-    said = said.replace(
+    message = str(error.format_message()).removesuffix(".")
+    message = message.replace(
         "Input should be a valid integer, unable to parse string as an integer",
         "must be a whole number",
     ).replace("Input should be less than or equal to", "must be at most")
     context = getattr(error, "ctx", None)
-    where = context.command_path if context else "hpctrain"
+    command_path = context.command_path if context else "hpctrain"
     option = getattr(error, "option_name", "")
-    if said.startswith("No such option"):
-        meant = _option(option, words, getattr(error, "possibilities", None) or ())
-        said = f"No such option: {option}" + (f". Write {meant}" if meant else "")
+    if message.startswith("No such option"):
+        suggestion = _option(option, argv, getattr(error, "possibilities", None) or ())
+        message = f"No such option: {option}" + (f". Write {suggestion}" if suggestion else "")
     elif option == "--resume":
-        said += ": auto, never or a run folder"
-    elif said.startswith("Missing argument") and (needs := getattr(error.param, "help", "")):
-        said += f". {needs.removesuffix('.')}"
-    elif "extra argument" in said:
-        said += _left_over(words)
-    elif said.startswith("No such command") and "." in words[0]:
-        said = f"{words[0]}: neither a command nor a configuration, whose name ends in .toml"
-        if words[0].endswith(".py"):
-            said += ". A program of your own starts with mpirun -n 4 python " + words[0]
-    return f"{said} (see {where} --help)"
+        message += ": auto, never or a run folder"
+    elif message.startswith("Missing argument") and (help_text := getattr(error.param, "help", "")):
+        message += f". {help_text.removesuffix('.')}"
+    elif "extra argument" in message:
+        message += _left_over(argv)
+    elif message.startswith("No such command") and "." in argv[0]:
+        message = f"{argv[0]}: neither a command nor a configuration, whose name ends in .toml"
+        if argv[0].endswith(".py"):
+            message += ". Start a training script with mpirun -n 4 python " + argv[0]
+    return f"{message} (see {command_path} --help)"
 
 
-def _option(option: str, words: Sequence[str], near: Sequence[str]) -> str:
-    """What to write for an option that there is not; "" where nobody knows."""
-    submits = words[0] == "submit"
-    word = option.lstrip("-").replace("-", "_")
-    if meant := (_SUBMIT if submits else {}).get(option) or _ALL.get(option):
-        return meant
-    value = next(iter(words[words.index(option) + 1 :]), "...") if option in words else "..."
-    if word in TOLD_TO_THE_LAUNCHER or option in ("-n", "-np"):
-        return f"the number of ranks before the program: mpirun -n 4 hpctrain {words[0]}"
-    if len(word) > 1 and (key := key_meant((word,), Run, {})):
+def _option(option: str, argv: Sequence[str], close_matches: Sequence[str]) -> str:
+    """Suggest what to type instead of an unknown option; "" if there is no good guess."""
+    is_submit = argv[0] == "submit"
+    name = option.lstrip("-").replace("-", "_")
+    if hint := (_SUBMIT if is_submit else {}).get(option) or _ALL.get(option):
+        return hint
+    value = next(iter(argv[argv.index(option) + 1 :]), "...") if option in argv else "..."
+    if name in TOLD_TO_THE_LAUNCHER or option in ("-n", "-np"):
+        return f"the number of ranks before the program: mpirun -n 4 hpctrain {argv[0]}"
+    if len(name) > 1 and (key := key_meant((name,), Run, {})):
         return f"--set {'.'.join(map(str, key[0]))}={value}"
-    if near := [one for one in near if one != "--help"]:
-        return " or ".join(sorted(near))
-    if submits:
-        return f"--directive={option}... for what goes to the scheduler as it is"
+    if close_matches := [match for match in close_matches if match != "--help"]:
+        return " or ".join(sorted(close_matches))
+    if is_submit:
+        return f"--directive={option}... to pass it on to the scheduler"
     return ""
 
 
-def _left_over(words: Sequence[str]) -> str:
-    """What words that nothing takes were meant to be."""
-    if words[0] == "submit":
-        return ". A program of your own stands after --: hpctrain submit ... -- python train.py"
-    before = dict(zip(words[1:], words, strict=False))
-    for word in words[1:]:
-        if "=" in word and not word.startswith("-") and before[word] != "--set":
-            return f". Write --set {word}"
-        if before[word] == "--set" and "=" not in word:
-            return f". Write --set {word}=..., without blanks"
+def _left_over(argv: Sequence[str]) -> str:
+    """Guess what unexpected positional arguments were meant to be, and return a hint."""
+    if argv[0] == "submit":
+        return ". A training script goes after --: hpctrain submit ... -- python train.py"
+    previous = dict(zip(argv[1:], argv, strict=False))
+    for argument in argv[1:]:
+        if "=" in argument and not argument.startswith("-") and previous[argument] != "--set":
+            return f". Write --set {argument}"
+        if previous[argument] == "--set" and "=" not in argument:
+            return f". Write --set {argument}=..., without blanks"
     return ""

@@ -1,37 +1,37 @@
-"""`hpctrain sweep`."""
+"""The `hpctrain sweep` command, which runs a grid search in the current allocation."""
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from hpctrain.cli.arguments import Set
 from hpctrain.cli.output import say
+
+_grid = partial(typer.Option, rich_help_panel="Search space")
 
 
 def sweep(
-    config: Annotated[Path, typer.Argument(metavar="CONFIG.toml", help="What all runs share.")],
+    config: Annotated[Path, typer.Argument(metavar="CONFIG.toml", help="Base configuration.")],
     grid: Annotated[
-        list[str] | None,
-        typer.Option(metavar="table.key=value,value", help="Values to try; may be repeated."),
+        list[str] | None, _grid(metavar="table.key=value,value", help="Values to try; repeatable.")
     ] = None,
-    seeds: Annotated[str, typer.Option(metavar="1,2,5-7", help="Each combination so often.")] = "",
+    seeds: Annotated[str, _grid(metavar="1,2,5-7", help="Seeds for each combination.")] = "",
     launch: Annotated[
-        str,
-        typer.Option(metavar="'mpirun -n 4'", help="What starts a run on all ranks. Default: one."),
+        str, typer.Option(metavar="'mpirun -n 4'", help="Launcher of each run. Default: none.")
     ] = "",
-    set_: Annotated[
-        list[str] | None,
-        typer.Option("--set", metavar="table.key=value", help="For all runs; may be repeated."),
-    ] = None,
+    set_: Set = None,
     out: Annotated[
-        Path | None, typer.Option(help="Beginning of the run folders' names. Default: runs/NAME.")
+        Path | None, typer.Option(help="Prefix of the run folders. Default: runs/NAME.")
     ] = None,
 ) -> None:
-    """Train every combination of settings in turns, and compare the runs.
+    """Run a grid search, one run after another, and compare them.
 
-    The same command goes on where it was stopped. `hpctrain submit --grid` makes an array of jobs.
+    If it is stopped, the same command resumes it. `hpctrain submit --grid` runs the grid as a job
+    array instead.
     """
     import shlex
 
@@ -41,7 +41,7 @@ def sweep(
     from hpctrain.config.resume_check import require_same_settings
     from hpctrain.config.toml_write import tree_to_toml
     from hpctrain.errors import UsageError
-    from hpctrain.launch import sweep as turns
+    from hpctrain.launch import sweep as sweep_runner
     from hpctrain.launch.job_spec import parse_seeds, parse_words
     from hpctrain.launch.submit import keep
     from hpctrain.launch.sweep_grid import expand
@@ -49,16 +49,14 @@ def sweep(
     variants = expand(grid or [], parse_seeds(seeds))
     if len(variants) < 2:
         raise UsageError("sweep: one run; give --grid lr.base=0.05,0.1, or --seeds 1-3")
-    # A slip in the last one must not cost the time of the others.
+    # Validate all runs first: a mistake in the last must not waste the time of the others.
     runs = [load(config, [*(set_ or []), *variant.settings]) for variant in variants]
     out = out or Path("runs") / runs[-1].run.name
-    wanted = zip(variants, runs, strict=True)
-    complete = [
-        one.folder(out) for one, run in wanted if require_same_settings(one.folder(out), run)
-    ]
-    tables = tree_to_toml(merged(config)[0])
-    code, folders = turns.sweep(
-        keep(f"{out}.job", "config.toml", lambda _: tables),  # the file may change meanwhile
+    pairs = zip((variant.folder(out) for variant in variants), runs, strict=True)
+    complete = [folder for folder, run in pairs if require_same_settings(folder, run)]
+    config_text = tree_to_toml(merged(config)[0])
+    code, folders = sweep_runner.sweep(
+        keep(f"{out}.job", "config.toml", lambda _: config_text),  # the file may change meanwhile
         variants,
         out,
         launcher=parse_words("--launch", launch),

@@ -1,4 +1,4 @@
-"""`hpctrain verify`."""
+"""The `hpctrain verify` command, which compares a script on N ranks with a single process."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from hpctrain.cli.arguments import Json
 from hpctrain.cli.options import MAX_LOCAL_RANKS
 from hpctrain.cli.output import make_console, say
 from hpctrain.launch.submit_options import MAX_COUNT
@@ -18,36 +19,30 @@ if TYPE_CHECKING:
 def verify(
     program: Annotated[
         list[str] | None,
-        typer.Argument(metavar="PROGRAM", help="A Python script with its arguments."),
+        typer.Argument(metavar="PROGRAM", help="A Python script and its arguments."),
     ] = None,
     ranks: Annotated[
         int,
-        typer.Option(
-            min=1, max=MAX_LOCAL_RANKS, help="Number of ranks; 1 only rehearses a resume."
-        ),
+        typer.Option(min=1, max=MAX_LOCAL_RANKS, help="Number of ranks; 1 only tests resuming."),
     ] = 2,
-    steps: Annotated[
-        int,
-        typer.Option(
-            min=2,
-            max=MAX_COUNT,
-            help="Number of updates. The last two (of two: one) are in a second epoch.",
-        ),
-    ] = 4,
+    steps: Annotated[int, typer.Option(min=2, max=MAX_COUNT, help="Optimizer steps to run.")] = 4,
     again: Annotated[
-        str,
-        typer.Option(metavar="WORDS", help='Arguments that make it resume: "--resume last.pt".'),
+        str, typer.Option(metavar="ARGS", help='Arguments that make it resume: "--resume last.pt".')
     ] = "",
-    json_: Annotated[bool, typer.Option("--json", help="Print JSON instead, for CI.")] = False,
+    json_: Json = False,
     limit: Annotated[
         str, typer.Option(metavar="2m", help="Timeout for a script that makes no progress.")
     ] = "2m",
 ) -> None:
-    """Does a script compute the same on N ranks? hpctrain verify -- python train.py --lr 0.1.
+    """Check that a script computes the same on N ranks as on one.
 
-    Starts the ranks itself. Names the first thing that differs from one process, and in a tracked
-    script the first that differs after a stop and a resume. Exit code 0, 65 if something differs,
-    69 if the script cannot be followed.
+    It starts the ranks itself, and reports the first thing that differs from a single process. For
+    a script that calls track, it also reports the first difference after a stop and a resume. The
+    last two steps (of two: the last one) are in a second epoch.
+
+    The exit code is 0, 65 if something differs, or 69 if the script cannot be traced.
+
+    Example: hpctrain verify -- python train.py --lr 0.1
     """
     from hpctrain.errors import UsageError
     from hpctrain.transport.launcher_env import launch_from_environment
@@ -62,16 +57,16 @@ def verify(
 
 
 def _show(report: Report) -> None:
-    """A line for each stage, and what to do about the last."""
+    """Print the findings of each verification stage, the script's last output, and the verdict."""
     from hpctrain.doctor.report import show_findings
 
     console = make_console()
-    what = f"{report.ranks} ranks against one process" if report.ranks > 1 else "one rank"
-    console.print(f"{report.command}: {what}\n", markup=False)
+    comparison = f"{report.ranks} ranks against one process" if report.ranks > 1 else "one rank"
+    console.print(f"{report.command}: {comparison}\n", markup=False)
     show_findings(report.findings, console)
-    outputs = [one.values["said"] for one in report.findings if "said" in one.values]
-    if outputs and (said := outputs[-1]):
-        console.print("\nIts last words:\n" + said.rstrip(), markup=False, highlight=False)
-    last = {0: "the same", 65: "they differ", 69: "the script cannot be followed"}
-    has_notes = not report.exit_code and any(one.level == "note" for one in report.findings)
-    console.print(f"\n{last[report.exit_code]}{', apart from the notes' * has_notes}")
+    outputs = [finding.values["said"] for finding in report.findings if "said" in finding.values]
+    if outputs and outputs[-1]:
+        console.print("\nIts last output:\n" + outputs[-1].rstrip(), markup=False, highlight=False)
+    verdicts = {0: "the same", 65: "they differ", 69: "the script cannot be followed"}
+    has_notes = not report.exit_code and any(finding.level == "note" for finding in report.findings)
+    console.print(f"\n{verdicts[report.exit_code]}{', apart from the notes' * has_notes}")

@@ -1,24 +1,27 @@
-"""`hpctrain watch`."""
+"""The `hpctrain watch` command, which shows a live view of a run's progress."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from hpctrain.cli.arguments import RunArgument
 from hpctrain.cli.options import MAX_INTERVAL_S
 from hpctrain.cli.output import say
 
 
 def watch(
-    run: Annotated[Path, typer.Argument(metavar="RUN", help="The run folder.")],
+    run: RunArgument,
     every: Annotated[
-        float, typer.Option(min=0.2, max=MAX_INTERVAL_S, help="Seconds between two looks.")
+        float, typer.Option(min=0.2, max=MAX_INTERVAL_S, help="Seconds between refreshes.")
     ] = 5.0,
-    once: Annotated[bool, typer.Option("--once", help="Look once.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print the state once and exit.")] = False,
 ) -> None:
-    """Follow a run from a login node, also while its job waits; Ctrl-C leaves it alone."""
+    """Follow a run's progress live, from a login node.
+
+    It also works while the job is pending. Ctrl-C ends only the display, not the run.
+    """
     import shutil
     import sys
     import time
@@ -26,14 +29,14 @@ def watch(
     from hpctrain.launch.job_monitor import frame
 
     clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() and not once else ""
-    before = ""
+    previous = ""
     while True:
-        text, goes_on = frame(run, width=max(10, min(60, shutil.get_terminal_size().columns - 30)))
-        if clear or text != before:
+        text, active = frame(run, width=max(10, min(60, shutil.get_terminal_size().columns - 30)))
+        if clear or text != previous:
             print(clear, end="")
             say(text, flush=True)
-        before = text
-        if once or not goes_on:
+        previous = text
+        if once or not active:
             return
         try:
             time.sleep(every)

@@ -1,1 +1,1 @@
-"""Starting hpctrain on a cluster: batch scripts and containers. Pure text where it can be."""
+"""Launching on a cluster: SLURM and PBS job scripts, site profiles, containers and sweeps."""

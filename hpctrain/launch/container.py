@@ -1,6 +1,6 @@
-"""Command lines of Apptainer and Singularity, as lists of words. Nothing is started but questions.
+"""Builds the command lines of Apptainer and Singularity.
 
-Environment variables of the host pass into the container as they are: the launcher's own
+The host's environment variables pass into the container unchanged: those of the MPI launcher
 (OMPI_*, PMI*, PMIX_*, SLURM_*) must reach the ranks, so neither --cleanenv nor --contain is used.
 """
 
@@ -9,11 +9,11 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpctrain.errors import BackendError
+from hpctrain.launch.container_image import LOAD_APPTAINER_HINT, ask
 from hpctrain.transport.private_tmpdir import private_folder
 
 PROGRAMS = ("apptainer", "singularity")
@@ -30,25 +30,27 @@ def exec_words(
     gpu: str | None = None,
     sharens: bool | None = None,
 ) -> list[str]:
-    """Words that start a command inside an image; the command's own words follow. Local, pure.
+    """Return the `apptainer exec` command line up to the image; the caller appends a command.
+
+    Local.
 
     Args:
         image: Path of the image.
         program: "apptainer" or "singularity", or a path of one.
-        binds: Folders to show inside, each SRC[:DST[:OPTS]].
-        flags: More flags of `exec`, as they are.
+        binds: Folders to bind-mount, each SRC[:DST[:OPTS]].
+        flags: More flags of `exec`, passed on unchanged.
         gpu: "--nv", "--rocm" or None, see `gpu_flag`.
         sharens: Let the ranks of a node share one user namespace, so that shared memory between
-            them works. None: where the program is called apptainer; see `can_share`.
+            them works. None: enable it if the program is apptainer; see `supports_sharens`.
     """
-    words = [program, "exec"]
+    argv = [program, "exec"]
     if Path(program).name == "apptainer" if sharens is None else sharens:
-        words.append("--sharens")
+        argv.append("--sharens")
     if gpu:
-        words.append(gpu)
+        argv.append(gpu)
     for bind in binds:
-        words += ["--bind", bind]
-    return [*words, *flags, image]
+        argv += ["--bind", bind]
+    return [*argv, *flags, image]
 
 
 def build_words(
@@ -61,7 +63,7 @@ def build_words(
     binds: Sequence[str] = (),
     flags: Sequence[str] = (),
 ) -> list[str]:
-    """Words that build an image; to be started in `ImageSource.folder`. Local, pure.
+    """Return the `apptainer build` command line, to be run in `ImageSource.folder`. Local, pure.
 
     Args:
         definition: Path of the definition file.
@@ -69,21 +71,24 @@ def build_words(
         program: "apptainer" or "singularity", or a path of one.
         arguments: Build arguments, each NAME=VALUE; they win over the file's.
         argument_file: A file of build arguments (containers/cuda.args).
-        binds: Folders to show inside the build, each SRC[:DST[:OPTS]].
-        flags: More flags of `build`, as they are.
+        binds: Folders to bind-mount during the build, each SRC[:DST[:OPTS]].
+        flags: More flags of `build`, passed on unchanged.
     """
-    words = [program, "build"]
+    argv = [program, "build"]
     if argument_file:
-        words += ["--build-arg-file", argument_file]
+        argv += ["--build-arg-file", argument_file]
     for argument in arguments:
-        words += ["--build-arg", argument]
+        argv += ["--build-arg", argument]
     for bind in binds:
-        words += ["--bind", bind]
-    return [*words, *flags, image, definition]
+        argv += ["--bind", bind]
+    return [*argv, *flags, image, definition]
 
 
 def gpu_flag(devices: Path = Path("/dev")) -> str | None:
-    """The flag that shows this machine's GPUs inside a container; None without GPUs. Local."""
+    """Return Apptainer's flag for this machine's GPUs (--nv or --rocm), or None without GPUs.
+
+    Local.
+    """
     if (devices / "nvidiactl").exists():
         return "--nv"
     if (devices / "kfd").exists():
@@ -91,55 +96,54 @@ def gpu_flag(devices: Path = Path("/dev")) -> str | None:
     return None
 
 
-def find_program(wanted: str | None = None, *, required: bool = True) -> str:
-    """Return the container program to use: `wanted`, else the first of `PROGRAMS` on PATH. Local.
+def find_program(preferred: str | None = None, *, required: bool = True) -> str:
+    """Return the container runtime to use: `preferred`, else apptainer or singularity on PATH.
+
+    Local.
 
     Args:
-        wanted: The name or path that the user gave.
+        preferred: The name or path that the user gave.
         required: False where the command is only printed, so that the program may be missing.
 
     Raises:
         BackendError: there is none, and one is required.
     """
-    names = (wanted,) if wanted else PROGRAMS
-    found = next((name for name in names if shutil.which(name)), None)
-    if found is None and required:
+    names = (preferred,) if preferred else PROGRAMS
+    runtime = next((name for name in names if shutil.which(name)), None)
+    if runtime is None and required:
         raise BackendError(
             f"{' and '.join(names)} not found on PATH: load the site's module (module load "
             "apptainer, or singularity), or name the program with --program PATH. At some sites "
             "only compute nodes have it."
         )
-    return found or names[0]
+    return runtime or names[0]
 
 
 def can_share(program: str) -> bool:
-    """Whether this program knows --sharens. Local; runs `PROGRAM --version`.
+    """Return True if the runtime is an Apptainer that has --sharens.
+
+    Local; runs `PROGRAM --version`.
 
     Raises:
         BackendError: the program does not start.
     """
-    command = [program, "--version"]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-    except subprocess.TimeoutExpired as late:
-        raise BackendError(str(late)) from None
-    except OSError as error:
-        raise BackendError(f"{program} cannot be started: {error.strerror}") from None
-    found = re.match(r"apptainer version (\d+)\.(\d+)", done.stdout)
-    return found is not None and (int(found[1]), int(found[2])) >= SHARENS_SINCE
+    result = ask([program, "--version"], LOAD_APPTAINER_HINT)
+    version = re.match(r"apptainer version (\d+)\.(\d+)", result.stdout)
+    return version is not None and (int(version[1]), int(version[2])) >= SHARENS_SINCE
 
 
 def cache_settings(program: str, environ: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Variables that keep the program's own cache out of $HOME, unless somebody chose. Local.
+    """Return environment variables that move the container runtime's cache out of $HOME. Local.
 
-    The folder that they name is made, since it holds images: nobody else may put any there.
+    The result is empty if the user has set the cache folder already. Otherwise the folder is
+    created with owner-only permissions, so that no other user can plant images in it.
     """
     env = os.environ if environ is None else environ
     name = f"{Path(program).name.upper()}_CACHEDIR"
     if env.get(name):
         return {}
-    place = Path(env.get("TMPDIR") or "/var/tmp")
+    temp_root = Path(env.get("TMPDIR") or "/var/tmp")
     try:
-        return {name: str(private_folder(place, f"{Path(program).name}-cache-{os.getuid()}"))}
-    except OSError:  # no room there: then $HOME has to do
+        return {name: str(private_folder(temp_root, f"{Path(program).name}-cache-{os.getuid()}"))}
+    except OSError:  # the folder cannot be created: fall back to the default cache in $HOME
         return {}

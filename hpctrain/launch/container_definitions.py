@@ -1,4 +1,4 @@
-"""Finds the definition files of the container images, and the package that goes into an image."""
+"""Locates the Apptainer definition files and the hpctrain package that an image is built from."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ _IN_THE_WHEEL = _PACKAGE / "launch" / "image_source"
 
 @dataclass(frozen=True)
 class ImageSource:
-    """The files that an image is built from."""
+    """The source files that a container image is built from."""
 
     folder: Path
-    """The build runs here; `DEFINITIONS` and `ARGUMENTS_CUDA` are relative to this folder."""
+    """Working directory of the build; `DEFINITION_FILES` and `CUDA_ARGS_FILE` are relative to it.
+    """
     arguments: tuple[str, ...] = ()
-    """Build arguments that name the package, where it does not lie in that folder."""
+    """Build arguments that give the path of the package, if it is not inside `folder`."""
 
 
 def find_image_source(checkout: Path | None = None) -> ImageSource:
-    """Return the files of `checkout`, or by default those of the hpctrain that is running. Local.
+    """Locate the image's source files in `checkout`, or else in the running installation. Local.
 
     Raises:
         UsageError: the folder is not a checkout, or the installation is incomplete.

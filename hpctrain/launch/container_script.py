@@ -1,10 +1,10 @@
-"""The lines of a job script that put a container between the launcher and hpctrain.
+"""Generates the job script lines that run hpctrain inside an Apptainer container.
 
-A preemption sends SIGTERM to every process of a job, and two of Apptainer's own processes do not
+Preemption sends SIGTERM to every process of a job, and two of Apptainer's own processes do not
 survive it (measured with 1.4.5). With --sharens the ranks die at once. For an ordinary user a FUSE
 process serves the image file, and after its death the ranks end with a bus error. Apptainer resets
-the signal mask, so the signal cannot be blocked for them. A job that may be preempted therefore
-runs without --sharens, from a copy of the image that is unpacked on each node.
+the signal mask, so the signal cannot be blocked for them. A preemptible job therefore runs
+without --sharens, from a copy of the image that is unpacked on each node.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from hpctrain.launch.launcher_args import words
 from hpctrain.launch.site_profile import Site
 
 _UNPACK = r"""
-# A preemption sends SIGTERM to every process of the job. Apptainer's shared namespace and its mount
-# of the image file would end, and the ranks with them. So each node unpacks the image.
+# Preemption sends SIGTERM to every process of the job, which kills Apptainer's shared namespace and
+# its FUSE mount of the image, and the ranks with them. So each node runs from an unpacked image.
 unpack='trap : TERM
 folder=$1 image=$2
 shift 2
@@ -26,47 +26,47 @@ mkdir -p -m 700 "$folder" && [ -O "$folder" ] && [ ! -L "$folder" ] || exit 73
 exec 9>"$folder/users" && flock --shared 9
 {
     flock 8
-    # Jobs that were killed have left their copies, which nobody holds any more.
+    # Remove stale copies that killed jobs left behind: nobody holds their locks.
     find "${folder%/*}" -maxdepth 1 -name "hpctrain-image.*" -type d -uid "$UID" -mmin +10 \
         -exec flock --nonblock {}/users rm -rf {} ";"
     [ -e "$folder/image" ] ||
         APPTAINER_TMPDIR=$folder SINGULARITY_TMPDIR=$folder \
             "$1" --silent build --notest --fix-perms --sandbox "$folder/image" "$image" || {
-        echo "$HOSTNAME: cannot unpack $image in $folder: a preemption will not save first" >&2
+        echo "$HOSTNAME: cannot unpack $image in $folder: no checkpoint on preemption" >&2
         rm -rf "$folder/image" && ln -s "$(realpath "$image")" "$folder/image"
     }
 } 8>"$folder/lock"
-# In namespaces of their own, the ranks of a node may not read the memory of each other directly.
+# Ranks in separate user namespaces cannot use single-copy transfers (CMA).
 export UCX_TLS=${UCX_TLS:-^cma} UCX_POSIX_USE_PROC_LINK=n FI_SHM_DISABLE_CMA=1
 export OMPI_MCA_btl_vader_single_copy_mechanism=none
-command=() spent=$SECONDS
-for word; do  # hpctrain counts its walltime from its own start
-    [[ $word != -- ]] || spent=
-    [[ -z $spent || $word != --walltime=* ]] || word=--walltime=$((${word#*=} - spent))
-    command+=("$word")
+command=() elapsed_s=$SECONDS
+for arg; do  # subtract the time spent unpacking from --walltime
+    [[ $arg != -- ]] || elapsed_s=
+    [[ -z $elapsed_s || $arg != --walltime=* ]] || arg=--walltime=$((${arg#*=} - elapsed_s))
+    command+=("$arg")
 done
 "${command[@]}" 9>&-
 code=$?
 trap "" TERM
-flock --unlock 9 && flock --wait 10 9 && flock --unlock 9 &&  # the last rank of the node has ended
+flock --unlock 9 && flock --wait 10 9 && flock --unlock 9 &&  # wait for the node's last rank
     rm -rf "$folder" 2>/dev/null
 exit "$code"'
 if [ -n "$preemptible" ] && [ -f "$image" ]; then
-    copy=$(mktemp -ut hpctrain-image.XXXXXXXXXX)
-    echo "job $job: it may be preempted, so each node unpacks $image in $copy"
-    launch+=(bash -c "$unpack" unpack "$copy" "$image")
-    image=$copy/image
+    unpack_dir=$(mktemp -ut hpctrain-image.XXXXXXXXXX)
+    echo "job $job: it may be preempted, so each node unpacks $image in $unpack_dir"
+    launch+=(bash -c "$unpack" unpack "$unpack_dir" "$image")
+    image=$unpack_dir/image
 fi
 """
 
 
 def container_lines(job: Job, site: Site, find_preemptible: Sequence[str]) -> list[str]:
-    """Return the lines that append the container's command to the array `launch`. Local, pure.
+    """Return the job script lines that append `apptainer exec` to the bash array `launch`. Local.
 
     Args:
         job: The job, which has a container.
         site: The site; its key `preemptible` wins over the scheduler's answer.
-        find_preemptible: Lines that ask the scheduler and set `preemptible`; none if it cannot say.
+        find_preemptible: Lines that query the scheduler and set `preemptible`; may be empty.
     """
     gpu_placeholder = "gpu"
     command = exec_words(
@@ -88,10 +88,10 @@ def container_lines(job: Job, site: Site, find_preemptible: Sequence[str]) -> li
         lines.append("preemptible=")
     lines.append(f"launch+=({words(program)})")
     if site.sharens and site.container == "apptainer":
-        trial = f'{words([*program, "--sharens", *site.container_flags])} "$image" true'
+        sharens_probe = f'{words([*program, "--sharens", *site.container_flags])} "$image" true'
         lines += [
-            "# One user namespace for the ranks of a node, where Apptainer can.",
-            f'[ -z "$preemptible" ] && {trial} &>/dev/null && launch+=(--sharens)',
+            "# Share one user namespace among the ranks of a node, if Apptainer supports it.",
+            f'[ -z "$preemptible" ] && {sharens_probe} &>/dev/null && launch+=(--sharens)',
         ]
     if job.gpus_per_node:
         lines += [
@@ -99,5 +99,5 @@ def container_lines(job: Job, site: Site, find_preemptible: Sequence[str]) -> li
             "[ ! -e /dev/kfd ] || launch+=(--rocm)",
         ]
     if job.staged:
-        lines.append('launch+=(--bind "${TMPDIR:-/tmp}")  # the data are copied there')
+        lines.append('launch+=(--bind "${TMPDIR:-/tmp}")  # the data set is staged there')
     return [*lines, f'launch+=({words(options)}{" " if options else ""}"$image")']

@@ -1,4 +1,7 @@
-"""A run whose launcher stays on the host: which MPI family it is of, which folders ranks need."""
+"""Supports the hybrid container model, in which the host's MPI launcher starts container ranks.
+
+It detects the launcher's MPI family and finds the folders that have to be bind-mounted.
+"""
 
 from __future__ import annotations
 
@@ -24,106 +27,111 @@ SIGNS: tuple[tuple[str, Family], ...] = (
     ("pals", "mpich"),
     ("parastation", "mpich"),
 )
-"""What `LAUNCHER --version` says, in lower case."""
+"""Lower-case substrings of `LAUNCHER --version`, and the MPI family that each identifies."""
 
 ALWAYS_BOUND = ("/tmp", "/var/tmp")
-"""Besides $HOME, what Apptainer shows inside by default."""
+"""Folders that Apptainer bind-mounts by default, in addition to $HOME."""
 
 
 def family_of(launcher: str) -> Family | None:
-    """MPI family of a launcher, from its own words; None where it does not tell (srun). Local.
+    """Detect a launcher's MPI family from its --version output; None if unknown, as for srun.
+
+    Local.
 
     Raises:
-        BackendError: it cannot be started, or does not answer.
+        BackendError: The launcher cannot be started, or hangs.
     """
     if Path(launcher).name == "srun":
         return None
     remedy = 'load the site\'s MPI module, or name another launcher (--launcher "mpiexec -n 4")'
-    done = ask([launcher, "--version"], remedy)
-    said = (done.stdout + done.stderr).lower()
-    return next((family for sign, family in SIGNS if sign in said), None)
+    result = ask([launcher, "--version"], remedy)
+    version_text = (result.stdout + result.stderr).lower()
+    return next((family for signature, family in SIGNS if signature in version_text), None)
 
 
 def launcher_here(ranks: int, mpi: Family) -> tuple[list[str], Family | None]:
-    """Words that start so many ranks, by srun where there is no mpirun or mpiexec. Local.
+    """Find the host's MPI launcher: mpirun or mpiexec if one is on PATH, else srun. Local.
 
     Args:
-        ranks: How many.
-        mpi: Family of their MPI library.
+        ranks: Number of ranks to start.
+        mpi: Family of the MPI library that the ranks use.
 
     Returns:
-        The words, and the launcher's family as `family_of` has it.
+        The launcher's command line, and its MPI family (None if unknown).
 
     Raises:
-        BackendError: there is only an srun, which cannot start them or does not answer.
+        BackendError: There is only srun, and it does not support this MPI family or hangs.
     """
-    found = next((one for one in ("mpirun", "mpiexec") if shutil.which(one)), None)
-    if found or not shutil.which("srun"):
-        found = found or "mpirun"
-        return [found, "-n", str(ranks)], family_of(found)
-    way = srun_way(mpi)
-    if way is None:
+    launcher = next((name for name in ("mpirun", "mpiexec") if shutil.which(name)), None)
+    if launcher or not shutil.which("srun"):
+        launcher = launcher or "mpirun"
+        return [launcher, "-n", str(ranks)], family_of(launcher)
+    mpi_plugin = srun_way(mpi)
+    if mpi_plugin is None:
         raise BackendError(
             f"neither mpirun nor mpiexec is on PATH, and this srun starts no {TITLES[mpi]} (srun "
             "--mpi=list): load the site's MPI module, or take an image of the other family"
         )
-    return ["srun", *([f"--mpi={way}"] if way else []), "-n", str(ranks)], mpi
+    return ["srun", *([f"--mpi={mpi_plugin}"] if mpi_plugin else []), "-n", str(ranks)], mpi
 
 
 def folders_of(
     arguments: Sequence[str], environ: Mapping[str, str] | None = None, cwd: Path | None = None
 ) -> list[str]:
-    """Folders that a run reads or writes, as far as they must be bound by hand. Local.
+    """Return the folders that a run reads or writes and that must be bind-mounted explicitly.
 
-    The working folder, the configuration's and its base files', the run folder's, those of paths
-    in [data], of model.start and batch.plan, $HPCTRAIN_DATA and $TMPDIR; less what lies in $HOME,
-    /tmp or another of them. A symbolic link is bound by its name and by where it points.
+    Local.
+
+    These are the working directory, the folders of the configuration and its base files, of the run
+    folder, of paths in [data], of model.start and batch.plan, $HPCTRAIN_DATA and $TMPDIR. Folders
+    inside $HOME, /tmp or another of these are omitted. For a symbolic link, both the link and its
+    target are bound.
 
     Args:
-        arguments: Words of the command `hpctrain ...`.
+        arguments: The arguments of the `hpctrain` command.
         environ: The environment, by default this process's.
-        cwd: The working folder, by default this process's.
+        cwd: The working directory, by default this process's.
     """
     env = os.environ if environ is None else environ
-    here = cwd or Path.cwd()
-    names = [str(here), env.get("HPCTRAIN_DATA", ""), env.get("TMPDIR", "")]
-    names += _named_by(arguments, here)
+    work_dir = cwd or Path.cwd()
+    names = [str(work_dir), env.get("HPCTRAIN_DATA", ""), env.get("TMPDIR", "")]
+    names += _named_by(arguments, work_dir)
     folders = []
     for name in filter(None, names):
-        path = here / Path(name).expanduser()
+        path = work_dir / Path(name).expanduser()
         while not path.is_dir() and path != path.parent:
             path = path.parent
         folders += [Path(os.path.normpath(path)), path.resolve()]
     bound = [Path(name) for name in (env.get("HOME", ""), *ALWAYS_BOUND) if name]
-    kept: list[Path] = []
-    # `..` behind a link leads elsewhere than its text: that place may not be there.
-    for folder in sorted(found for found in set(folders) if found.is_dir()):
-        root = folder == Path(folder.anchor)
-        if not root and not any(folder.is_relative_to(other) for other in (*bound, *kept)):
-            kept.append(folder)
-    return [str(folder) for folder in kept]
+    binds: list[Path] = []
+    # normpath resolves `..` after a symbolic link wrongly, so a folder may not exist.
+    for folder in sorted(candidate for candidate in set(folders) if candidate.is_dir()):
+        is_root = folder == Path(folder.anchor)
+        if not is_root and not any(folder.is_relative_to(other) for other in (*bound, *binds)):
+            binds.append(folder)
+    return [str(folder) for folder in binds]
 
 
-def _named_by(arguments: Sequence[str], here: Path) -> Iterator[str]:
-    """Paths in the command's words, and in the configuration of the file or run they name."""
-    words = list(arguments)
-    for number, word in enumerate(words):
-        option, _, value = word.partition("=")
-        if not value and number + 1 < len(words):
-            value = words[number + 1]
+def _named_by(arguments: Sequence[str], work_dir: Path) -> Iterator[str]:
+    """Yield the paths in a command line, and in the configuration files that it refers to."""
+    argv = list(arguments)
+    for index, argument in enumerate(argv):
+        option, _, value = argument.partition("=")
+        if not value and index + 1 < len(argv):
+            value = argv[index + 1]
         if option in ("--out", "--resume") and value not in ("auto", "never"):
-            yield from _named_in(here / value / "config.toml")
+            yield from _named_in(work_dir / value / "config.toml")
         elif option == "--set" and value.startswith(("data.", "model.start", "batch.plan")):
             yield value.partition("=")[2].strip("\"'")
-        elif word.endswith(".toml"):
-            yield from _named_in(here / word)
+        elif argument.endswith(".toml"):
+            yield from _named_in(work_dir / argument)
 
 
-def _named_in(config: Path, seen: tuple[Path, ...] = ()) -> Iterator[str]:
-    """The file itself, its base files, and every text that may be a path.
+def _named_in(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[str]:
+    """Yield a configuration file, its base files, and each string in them that may be a path.
 
-    A word that is none means a place in the working folder, which is bound anyway. A broken file
-    is the run's own business.
+    A string that is no path resolves to the working directory, which is bound anyway. An invalid
+    file is skipped: the run itself reports the error.
     """
     yield str(config)
     try:
@@ -131,10 +139,10 @@ def _named_in(config: Path, seen: tuple[Path, ...] = ()) -> Iterator[str]:
     except (FileNotFoundError, ConfigError):
         return
     base = tree.get("base")
-    if isinstance(base, str) and config.resolve() not in seen:
-        yield from _named_in(config.parent / Path(base).expanduser(), (*seen, config.resolve()))
+    if isinstance(base, str) and config.resolve() not in visited:
+        yield from _named_in(config.parent / Path(base).expanduser(), (*visited, config.resolve()))
     data, model, batch = (
-        found if isinstance(found := tree.get(name), dict) else {}
+        section if isinstance(section := tree.get(name), dict) else {}
         for name in ("data", "model", "batch")
     )
     values = (*data.values(), model.get("start"), batch.get("plan"))

@@ -1,4 +1,4 @@
-"""A run and its jobs, as a person at a login node follows and stops them. No torch, no MPI."""
+"""Monitors and stops a run and its batch jobs from a login node, without loading torch or MPI."""
 
 from __future__ import annotations
 
@@ -19,88 +19,93 @@ from hpctrain.runs.text_escaping import one_line
 
 _BARS = "▁▂▃▄▅▆▇█"
 _LOOKED_AT = 2_000
-"""Lines of the record: a glance must not take longer on a long run."""
+"""Number of recent metrics rows to read, so that a refresh takes no longer on a long run."""
 
 
 def frame(run: Path, *, width: int = 60) -> tuple[str, bool]:
-    """What there is to see now, and whether more may come. Local; changes nothing.
+    """Return one screen of `hpctrain watch`, and whether the run or its job is still active. Local.
 
     Args:
-        run: The run folder.
-        width: Of the curve, in characters.
+        run: The run folder, which is only read.
+        width: Width of the loss sparkline, in characters.
 
     Raises:
-        UsageError: there is no run, and no job of that name waits; names those nearby.
+        UsageError: There is neither such a run nor a pending job for it; lists similar runs.
     """
-    found = read_status(run)
-    queued = _queued(run, found)
+    status = read_status(run)
+    queue_state = _queued(run, status)
     try:
         lines = [status_text.status(run)]
     except UsageError:
-        if not queued:
+        if not queue_state:
             raise
-        return _not_begun(run, queued), True
-    again = "the same command" if status_text.is_script(run) else "--resume auto"
-    losses, remark = _recent(run / "metrics.jsonl")
+        return _not_begun(run, queue_state), True
+    resume_hint = "the same command" if status_text.is_script(run) else "--resume auto"
+    losses, last_warning = _recent(run / "metrics.jsonl")
     if curve := sparkline(losses, width):
         lines.append(f"\nloss  {curve}  {losses[0]:.4g} to {losses[-1]:.4g}")
-    if remark:
-        lines.append(f"last remark: {remark}")
-    if queued:
-        lines.append(f"queue: {queued}")
-    alive = found is None or is_running(found)
-    if alive is None and queued == "":
-        lines.append(f"queue: its job is gone, and the run with it; {again} goes on")
+    if last_warning:
+        lines.append(f"last warning: {last_warning}")
+    if queue_state:
+        lines.append(f"queue: {queue_state}")
+    alive = status is None or is_running(status)
+    if alive is None and queue_state == "":
+        lines.append(f"queue: its job is gone, so the run has died; {resume_hint} resumes it")
         alive = False
-    return "\n".join(lines), alive is not False or bool(queued)
+    return "\n".join(lines), alive is not False or bool(queue_state)
 
 
-def unless_waiting(run: Path, look: Callable[[], str]) -> str:
-    """What `look` says of a run, or that its job has not begun yet. Local.
+def unless_waiting(run: Path, describe: Callable[[], str]) -> str:
+    """Return `describe()`, or the job's queue state if the run has not started yet. Local.
 
     Raises:
-        UsageError: `look` finds no run, and no job of that name waits.
+        UsageError: `describe` finds no run, and no job for it is pending.
     """
     try:
-        return look()
+        return describe()
     except UsageError:
-        queued = None if read_status(run) else _queued(run, None)
-        if not queued:
+        queue_state = None if read_status(run) else _queued(run, None)
+        if not queue_state:
             raise
-        return _not_begun(run, queued)
+        return _not_begun(run, queue_state)
 
 
-def _not_begun(run: Path, queued: str) -> str:
-    return f"run    {one_line(run)}\nstate  its job has not begun yet\nqueue: {queued}"
+def _not_begun(run: Path, queue_state: str) -> str:
+    return f"run    {one_line(run)}\nstate  its job has not begun yet\nqueue: {queue_state}"
 
 
 def stop(run: Path) -> str:
-    """Ask a run to save and stop, and cancel a job that waits to train it; in words. Local.
+    """Request a checkpoint and stop of a run, cancel its pending jobs, and return a message. Local.
 
     Raises:
-        UsageError: there is nothing to stop, or it cannot be told whether a waiting job is this
-            run's; names the command that cancels that.
+        UsageError: There is nothing to stop, or a pending job may or may not belong to this run;
+            the
+            message then gives the command that cancels it.
     """
     (scheduler, cluster), name = _scheduler_of(run), job_name(run)
-    gone = []
+    cancelled_ids = []
     if scheduler and name:
         jobs = [job for job in scheduler.waiting(name, cluster) if job.trains(run)]
-        cancelled = (glance(*scheduler.cancel(job.id, job.cluster)) for job in jobs)
-        gone = [job.id for job, said in zip(jobs, cancelled, strict=True) if said is not None]
-    said = [f"{run}: its job {job_id} waited in the queue and is cancelled" for job_id in gone]
-    found = read_status(run)
-    if gone and (not found or found.job_id in gone):
-        return "\n".join(said)
+        outputs = (glance(*scheduler.cancel(job.id, job.cluster)) for job in jobs)
+        cancelled_ids = [
+            job.id for job, messages in zip(jobs, outputs, strict=True) if messages is not None
+        ]
+    messages = [
+        f"{run}: its job {job_id} waited in the queue and is cancelled" for job_id in cancelled_ids
+    ]
+    status = read_status(run)
+    if cancelled_ids and (not status or status.job_id in cancelled_ids):
+        return "\n".join(messages)
     try:
-        return "\n".join([*said, status_text.stop(run)])
+        return "\n".join([*messages, status_text.stop(run)])
     except UsageError as error:
-        if said:
-            return "\n".join(said)
-        queued = None if found and found.state == "complete" else _queued(run, found)
-        if not queued or not scheduler:
+        if messages:
+            return "\n".join(messages)
+        queue_state = None if status and status.state == "complete" else _queued(run, status)
+        if not queue_state or not scheduler:
             raise
-        cancel = " ".join(scheduler.cancel(queued.split()[0], cluster))
-        if not found:
+        cancel = " ".join(scheduler.cancel(queue_state.split()[0], cluster))
+        if not status:
             raise UsageError(
                 f"{run}: its job has not begun yet; `{cancel}` takes it out of the queue"
             ) from None
@@ -108,30 +113,37 @@ def stop(run: Path) -> str:
 
 
 def sparkline(values: Sequence[float], width: int) -> str:
-    """The means of at most `width` parts as bars; "" for fewer than two values. Local, pure."""
+    """Draw values as a sparkline of at most `width` bucket means; "" for fewer than two.
+
+    Local, pure.
+    """
     if len(values) < 2:
         return ""
     count = min(width, len(values))
-    cuts = [len(values) * part // count for part in range(count + 1)]
-    means = [sum(values[a:b]) / (b - a) for a, b in zip(cuts, cuts[1:], strict=False)]
+    edges = [len(values) * part // count for part in range(count + 1)]
+    means = [sum(values[a:b]) / (b - a) for a, b in zip(edges, edges[1:], strict=False)]
     low, high = min(means), max(means)
     scale = (len(_BARS) - 1) / (high - low) if high > low else 0.0
     return "".join(_BARS[round((mean - low) * scale)] for mean in means)
 
 
 def job_name(run: Path) -> str:
-    """What `hpctrain submit` called the jobs of a run; "" where it did not submit them. Local.
+    """Return the job name that `hpctrain submit` used for a run, or "" if it did not submit it.
 
-    Their scripts lie in NAME.job: beside the run, whose name may end in a seed, or in ./runs.
+    Local.
+
+    The name comes from the job folder NAME.job, which is next to the run folder or in ./runs. The
+    run folder's name may have a suffix, such as a seed.
     """
-    found = _job_folder(run)
-    return found.stem if found else ""
+    folder = _job_folder(run)
+    return folder.stem if folder else ""
 
 
 def _job_folder(run: Path) -> Path | None:
-    folders = [path for place in (run.parent, Path("runs")) for path in place.glob("*.job")]
-    fitting = [path for path in folders if f"{run.name}-".startswith(f"{path.stem}-")]
-    return max(fitting, key=lambda path: len(path.stem), default=None)
+    """Return the NAME.job folder whose name is the longest prefix of the run's name."""
+    folders = [path for parent in (run.parent, Path("runs")) for path in parent.glob("*.job")]
+    matches = [path for path in folders if f"{run.name}-".startswith(f"{path.stem}-")]
+    return max(matches, key=lambda path: len(path.stem), default=None)
 
 
 def _scheduler_of(run: Path) -> tuple[Scheduler | None, str]:
@@ -140,40 +152,43 @@ def _scheduler_of(run: Path) -> tuple[Scheduler | None, str]:
     scripts = sorted(folder.glob("job-*.sh")) if folder else []
     try:
         lines = scripts[-1].read_text(errors="replace").splitlines() if scripts else []
-    except OSError:  # a colleague's, who may have put passwords into it
+    except OSError:  # another user's script, which is private if it may hold passwords
         lines = []
     directives = "\n".join(line for line in lines if line.startswith(("#SBATCH", "#PBS")))
-    # A login node may have the commands of both; `here` then prefers SLURM.
+    # A login node may have the commands of both schedulers; the detection then prefers SLURM.
     scheduler = SCHEDULERS["pbs"] if directives.startswith("#PBS") else here()
     return scheduler, scheduler.cluster(directives) if scheduler else ""
 
 
-def _queued(run: Path, found: Status | None) -> str | None:
-    """What the scheduler says of the job that trains a run or will; see `Scheduler.queued`."""
+def _queued(run: Path, status: Status | None) -> str | None:
+    """Query the scheduler for the state of the run's current job, or else of its next job.
+
+    Returns "" if no such job is in the queue, and None if the scheduler cannot be queried.
+    """
     (scheduler, cluster), name = _scheduler_of(run), job_name(run)
     if not scheduler:
         return None
-    job_id = found.job_id if found else None
-    queued = scheduler.queued(job_id, cluster=cluster) if job_id else None
-    if queued or not name or (found and found.state == "complete"):
-        return queued
-    # A job that continues this one, or has not begun it, is known by its name alone.
-    return scheduler.queued(name=name, cluster=cluster) or queued
+    job_id = status.job_id if status else None
+    queue_state = scheduler.queued(job_id, cluster=cluster) if job_id else None
+    if queue_state or not name or (status and status.state == "complete"):
+        return queue_state
+    # A follow-up job, or one that is still pending, can only be found by its name.
+    return scheduler.queued(name=name, cluster=cluster) or queue_state
 
 
-def _recent(record: Path) -> tuple[list[float], str]:
-    """The last losses, oldest first, and the last remark."""
+def _recent(metrics_path: Path) -> tuple[list[float], str]:
+    """Read the most recent losses, oldest first, and the last warning from a metrics file."""
     losses: deque[float] = deque()
-    remark = ""
+    last_warning = ""
     try:
-        for number, (_, raw) in enumerate(newest_first(record)):
-            line = checked(parse(raw)) or {}
-            if line.get("kind") == "step" and line.get("loss") is not None:
-                losses.appendleft(line["loss"])
-            elif line.get("kind") == "note" and not remark:
-                remark = one_line(line.get("text"))
-            if number > _LOOKED_AT:
+        for index, (_, raw) in enumerate(newest_first(metrics_path)):
+            row = checked(parse(raw)) or {}
+            if row.get("kind") == "step" and row.get("loss") is not None:
+                losses.appendleft(row["loss"])
+            elif row.get("kind") == "note" and not last_warning:
+                last_warning = one_line(row.get("text"))
+            if index > _LOOKED_AT:
                 break
     except OSError:
-        pass  # the first line is still to come
-    return list(losses), remark
+        pass  # the metrics file does not exist yet
+    return list(losses), last_warning

@@ -1,4 +1,4 @@
-"""What a person asks for, as typed, and the job that this means at a site."""
+"""Resolves the options of `hpctrain submit` and a site profile into a job specification."""
 
 from __future__ import annotations
 
@@ -38,34 +38,36 @@ from hpctrain.units import option_seconds
 
 
 def job_for(request: Request) -> tuple[Site, Job]:
-    """The site, and the job with the files of a first one. Local.
+    """Load the site profile and build the `Job` for the given submit options. Local.
+
+    Every configuration of the job is loaded and validated. The paths of the script and
+    configuration are those of a first submission; `write_job_files` replaces them with the final
+    ones.
 
     Raises:
-        UsageError, ConfigError: an option or the configuration does not fit.
+        UsageError, ConfigError: An option or the configuration is invalid.
     """
     if request.program and (request.config or request.set or request.seeds or request.grid):
         raise UsageError(
             "CONFIG.toml, --set, --seeds and --grid are for runs without a program after --"
         )
     if request.ddp and not request.program:
-        raise UsageError(
-            "--ddp: for a script of your own with torch's DDP or FSDP; give it after --"
-        )
+        raise UsageError("--ddp: for a training script with torch's DDP or FSDP; give it after --")
     site_name, site = _choose_site(request)
     seeds = parse_seeds(request.seeds)
     runs = expand(request.grid, seeds)
     name = request.name or _name_of(request.out)
     if not name:
-        words, own = request.program, request.config
-        name = name_for(script_of(words) if words else str(merged(own, request.set)[0]["name"]))
-        name = name if name[:1].isalpha() else f"run-{name}"  # schedulers want a letter first
+        argv, path = request.program, request.config
+        name = name_for(script_of(argv) if argv else str(merged(path, request.set)[0]["name"]))
+        name = name if name[:1].isalpha() else f"run-{name}"  # job names start with a letter
     out = request.out or Path("runs", name)
-    staged, budgets, configurations = False, {}, {}
-    for run in () if request.program else runs:  # a mistake must not wait in a queue
+    staged, budgets, configs = False, {}, {}
+    for run in () if request.program else runs:  # report mistakes now, not after queueing
         config = request.config or config_of(run.folder(out))
         loaded = load(config, [*request.set, *run.settings])
         require_same_settings(run.folder(out), loaded)
-        configurations[loaded.run.model_dump_json(exclude={"seed"})] = loaded.run
+        configs[loaded.run.model_dump_json(exclude={"seed"})] = loaded.run
         if budget := loaded.run.train.budget:
             budgets[str(run.folder(out))] = budget
         staged |= "TMPDIR" in getattr(loaded.run.data, "stage", "")
@@ -75,8 +77,8 @@ def job_for(request: Request) -> tuple[Site, Job]:
     folder = f"runs/{name}.job"
     memory = request.mem
     if memory is None:
-        memory = re.sub(r"^([1-9]\d*)$", r"\1M", site.memory)  # so SLURM takes a number alone
-    options = {one.name: getattr(site, one.name) for one in fields(JobOptions)}
+        memory = re.sub(r"^([1-9]\d*)$", r"\1M", site.memory)  # SLURM's default unit is MB
+    options = {field.name: getattr(site, field.name) for field in fields(JobOptions)}
     job = Job(
         **{**options, **request.given},
         name=name,
@@ -108,23 +110,22 @@ def job_for(request: Request) -> tuple[Site, Job]:
         command=request.command,
     )
     environment = {**os.environ, **site.environment, **variables}
-    found = (
-        text for run in configurations.values() for text in find_mismatches(run, job, environment)
-    )
-    return site, replace(job, warnings=tuple(dict.fromkeys(found)))
+    warnings = (text for run in configs.values() for text in find_mismatches(run, job, environment))
+    return site, replace(job, warnings=tuple(dict.fromkeys(warnings)))
 
 
-def script_of(words: Sequence[str]) -> str:
-    """What a program is called: its Python file without the ending, or its module."""
-    for before, word in zip(("", *words), words, strict=False):
-        if before == "-m":
-            return word
-        if word.endswith(".py"):
-            return Path(word).stem
-    return Path(words[0]).stem
+def script_of(argv: Sequence[str]) -> str:
+    """Return the name of a command's Python script without its suffix, or the module after -m."""
+    for previous, argument in zip(("", *argv), argv, strict=False):
+        if previous == "-m":
+            return argument
+        if argument.endswith(".py"):
+            return Path(argument).stem
+    return Path(argv[0]).stem
 
 
 def _choose_site(request: Request) -> tuple[str, Site]:
+    """Return the name and profile of the site chosen by --site, --scheduler and --launcher."""
     name, scheduler, launcher = request.site, request.scheduler, request.launcher
     if scheduler not in (None, *SCHEDULERS):
         raise UsageError(f"--scheduler {scheduler}: {' or '.join(SCHEDULERS)}")
@@ -142,30 +143,30 @@ def _choose_site(request: Request) -> tuple[str, Site]:
     try:
         return name, Site.model_validate({**site.model_dump(), "launcher": launcher})
     except ValidationError as error:
-        why = error.errors()[0]["msg"].removeprefix("Value error, ")
-        raise UsageError(f"--launcher {launcher} at --site {name}: {why}") from None
+        reason = error.errors()[0]["msg"].removeprefix("Value error, ")
+        raise UsageError(f"--launcher {launcher} at --site {name}: {reason}") from None
 
 
-def _choose_ending(given: str | None, site: Site) -> Continue:
+def _choose_ending(requested: str | None, site: Site) -> Continue:
+    """Validate --after-stop for the site's scheduler, or return the scheduler's default."""
     allowed = SCHEDULERS[site.scheduler].endings
-    for one in allowed:
-        if given in (None, one):
-            return one
-    raise UsageError(f"--after-stop {given}: {site.scheduler} knows {', '.join(allowed)}")
+    for mode in allowed:
+        if requested in (None, mode):
+            return mode
+    raise UsageError(f"--after-stop {requested}: {site.scheduler} knows {', '.join(allowed)}")
 
 
 def _binds(
     request: Request, runs: Sequence[Variant], out: Path, variables: Mapping[str, str]
 ) -> tuple[str, ...]:
-    """Folders of the runs that a container does not show by itself, as seen from here."""
-    words = ["train", *([str(request.config)] if request.config else []), f"--out={out}"]
-    words += [
-        f"--set={text}" for text in (*request.set, *(t for run in runs for t in run.settings))
-    ]
+    """Return the folders that the job's runs need bind-mounted, as visible from this login node."""
+    argv = ["train", *([str(request.config)] if request.config else []), f"--out={out}"]
+    overrides = (*request.set, *(text for run in runs for text in run.settings))
+    argv += [f"--set={text}" for text in overrides]
     # The temporary folder of a login node is not that of the job.
-    return tuple(folders_of(words, {**os.environ, **variables, "TMPDIR": ""}))
+    return tuple(folders_of(argv, {**os.environ, **variables, "TMPDIR": ""}))
 
 
 def _name_of(out: Path | None) -> str | None:
-    """The last part of --out, where it can name a job."""
+    """Return the last component of --out if it is a valid job name, else None."""
     return out.name if out and re.fullmatch(NAME, out.name) else None

@@ -1,7 +1,8 @@
-"""The parts that the scripts of both schedulers share. Text only; nothing is started or written.
+"""Generates the parts of a batch job script that SLURM and PBS share, as text.
 
-A script reads from top to bottom: where it comes from, directives, numbers a person may change,
-set-up, the launch, and what follows from its exit code. There is no `set -e`: every code matters.
+A script has these sections, in order: header comment, directives, editable settings, signal traps,
+environment setup, the launch, and the requeue logic. It has no `set -e`, because it acts on every
+exit code.
 """
 
 from __future__ import annotations
@@ -32,177 +33,185 @@ _NO_COMMAND = (126, 127)
 
 @dataclass(frozen=True)
 class Parts:
-    """What one scheduler puts into the common script; every entry is a line."""
+    """The scheduler-specific bash snippets of a job script; each sequence item is one line."""
 
     submit: str
-    """Words that submit a script."""
+    """The command that submits a script: sbatch or qsub."""
     directives: Sequence[str]
     index: str
-    """Variable that holds a task's number in an array."""
+    """Name of the variable that holds the task's index in a job array."""
     numbers: Sequence[str]
-    """More variables that a person may change."""
+    """Extra variable assignments for the script's section of editable settings."""
     start: Sequence[str]
-    """Traps, which set `told` when the job is to end, and whatever must come before the set-up."""
+    """Signal traps, which set `cancelled` on SIGTERM, and other lines that precede the setup."""
     begin: Sequence[str]
-    """Sets `job` and `attempt`."""
+    """Lines that set the bash variables `job` and `attempt`."""
     job_id: str
-    """Shell word: the job's id, as hpctrain writes it into status.json."""
+    """Quoted bash expression for the job id, as hpctrain writes it into status.json."""
     nodes: str
-    """Text of bash: how many nodes the job has, spare ones included."""
+    """Bash expression for the number of allocated nodes, including spare ones."""
     threads: str
-    """Shell word: threads of a rank."""
+    """Quoted bash expression for the number of threads per rank."""
     launch: Sequence[str]
-    """Sets the array `launch`."""
+    """Lines that fill the bash array `launch` with the MPI launcher's command line."""
     walltime: Sequence[str]
-    """Adds the deadline to the array `train`."""
+    """Lines that append --walltime to the bash array `train`."""
     look: str
-    """Words that show a job in the queue; its id follows."""
+    """The command that shows a job in the queue, without the job id."""
     at_limit: Sequence[str]
-    """Empties `told` where it was the time limit that ended the job; or nothing."""
+    """Lines that clear `cancelled` if the time limit caused the SIGTERM."""
     again: Sequence[str]
-    """Starts the script again at once, after ranks or a node were lost; or nothing."""
+    """Lines that restart the script in the same allocation after a failure; may be empty."""
     unless_asked: str
-    """Condition of bash, with && in front: it was not this script that wrote the STOP file."""
+    """Bash condition, with a leading &&, that this script did not create the STOP file itself."""
     requeue: Sequence[str]
-    """Puts the same job back into the queue."""
+    """Lines that requeue the same job."""
     chain: Sequence[str]
-    """Submits a job that continues this run."""
+    """Lines that submit a follow-up job, which resumes the run."""
     find_preemptible: Sequence[str] = ()
-    """Sets `preemptible`, which is not empty where the scheduler may preempt this job."""
+    """Lines that set `preemptible` to a non-empty value if the job can be preempted."""
 
 
-def assemble(job: Job, site: Site, parts: Parts) -> str:
-    """The whole script. Local, pure."""
+def assemble(job: Job, site: Site, snippets: Parts) -> str:
+    """Join the shared sections and a scheduler's snippets into a complete job script. Local."""
     blocks: list[Iterable[str]] = [
-        ["#!/bin/bash", *_header(job, site, parts), *parts.directives],
-        _numbers(job, parts),
+        ["#!/bin/bash", *_header(job, site, snippets), *snippets.directives],
+        _numbers(job, snippets),
         [
-            "told=  # not empty: somebody ended the job",
-            "launcher=",
-            "SECONDS=0  # a shell that exports it would hand its own on",
-            *parts.start,
+            "cancelled=  # set when the job receives SIGTERM",
+            "launcher_pid=",
+            "SECONDS=0  # do not inherit the submitting shell's value",
+            *snippets.start,
         ],
         _setup(job, site),
-        _environment(job, site, parts),
-        _launch(job, site, parts),
+        _environment(job, site, snippets),
+        _launch(job, site, snippets),
         _wait(site),
-        _ending(site, parts),
-        _after(job, parts),
+        _ending(site, snippets),
+        _after(job, snippets),
     ]
     return "\n\n".join("\n".join(block) for block in blocks) + "\n"
 
 
-def _header(job: Job, site: Site, parts: Parts) -> list[str]:
-    what = f"`{words(job.words)}`" if job.words else quoted(job.config or job.out)
+def _header(job: Job, site: Site, snippets: Parts) -> list[str]:
+    """Return the script's opening comment: what it trains, and how to submit and stop it."""
+    subject = f"`{words(job.words)}`" if job.words else quoted(job.config or job.out)
     seeds = f", one task for each of {len(job.seeds)} seeds" if len(job.seeds) > 1 else ""
     seeds = f", one task for each of {len(job.grid)} settings" if job.grid else seeds
     profile = f" ({site.title})" if site.title else ""
+    suffix = f"-seed-{job.seeds[0]}" if job.seeds else f"-{job.grid[0].name}" if job.grid else ""
+    folder = quoted(job.out + suffix)
     lines = [
-        f"Trains {what} on {job.nodes} x {job.ranks_per_node} ranks{seeds}. Written by",
+        f"Trains {subject} on {job.nodes} x {job.ranks_per_node} ranks{seeds}. Generated by",
         f"    {words(job.command)}",
         f"for the site {quoted(job.site)}{profile}.",
-        "It is yours to keep and to change. Submit it in the folder where it was written:",
-        f"    {parts.submit} {quoted(job.script)}",
+        "You may edit this script. Submit it from the directory in which it was generated:",
+        f"    {snippets.submit} {quoted(job.script)}",
+        f"Show its progress: hpctrain status {folder}",
+        f"Checkpoint and stop without a requeue: hpctrain stop {folder}",
     ]
-    first = f"-seed-{job.seeds[0]}" if job.seeds else f"-{job.grid[0].name}" if job.grid else ""
-    folder = quoted(job.out + first)
-    lines.append(f"See how it stands: hpctrain status {folder}")
-    lines.append(f"Save and end it for good: hpctrain stop {folder}")
     return [f"# {line}" for line in lines]
 
 
-def _numbers(job: Job, parts: Parts) -> list[str]:
+def _numbers(job: Job, snippets: Parts) -> list[str]:
+    """Return the variable assignments that a user may edit: limits, seed and run folder."""
     lines = [
         f"limit_s={job.limit_s}  # the time limit above, in seconds",
         f"ranks_per_node={job.ranks_per_node}",
-        *parts.numbers,
+        *snippets.numbers,
     ]
     if job.after_stop != "exit":
         lines += [
-            f"max_attempts={job.max_attempts}  # starts of this run, the first included",
-            f"max_failures={job.max_failures}  # starts after a failure, with no new checkpoint",
+            f"max_attempts={job.max_attempts}  # limit on attempts, the first included",
+            f"max_failures={job.max_failures}  # limit on retries without a new checkpoint",
         ]
     if job.after_stop == "chain":
-        lines.append(f"script={quoted(job.script)}  # submitted again: correct it if you move it")
+        lines.append(f"script={quoted(job.script)}  # to resubmit; update it if you move this file")
     out, failures = quoted(path_word(job.out)), quoted(f"{job.script.removesuffix('.sh')}.failures")
     if job.seeds:
         if job.array:
             lines.append(f"seeds=({' '.join(map(str, job.seeds))})")
-            lines.append(f"seed=${{seeds[${parts.index}]}}")
+            lines.append(f"seed=${{seeds[${snippets.index}]}}")
         else:
             lines.append(f"seed={job.seeds[0]}")
         out, failures = f'{out}-seed-"$seed"', f'{failures}-seed-"$seed"'
     if job.grid:
-        lines += _variants(job, parts)
+        lines += _variants(job, snippets)
         out, failures = f'{out}-"$variant"', f'{failures}-"$variant"'
     lines.append(f"out={out}  # the run folder")
     if job.after_stop != "exit":
-        lines.append(f"failures={failures}  # a file with a number")
+        lines.append(f"failure_file={failures}  # counts consecutive failures")
     return lines
 
 
-def _variants(job: Job, parts: Parts) -> list[str]:
-    """Sets `variant` and `settings`."""
-    found = [f"variant={quoted(one.name)} settings=({words(one.settings)})" for one in job.grid]
-    if len(found) == 1:
-        return found
-    cases = [f"{number}) {line} ;;" for number, line in enumerate(found)]
-    return [f'case "${parts.index}" in', *cases, "esac"]
+def _variants(job: Job, snippets: Parts) -> list[str]:
+    """Return lines that set `variant` and `settings` to this array task's grid point."""
+    assignments = [
+        f"variant={quoted(point.name)} settings=({words(point.settings)})" for point in job.grid
+    ]
+    if len(assignments) == 1:
+        return assignments
+    cases = [f"{index}) {line} ;;" for index, line in enumerate(assignments)]
+    return [f'case "${snippets.index}" in', *cases, "esac"]
 
 
 def _setup(job: Job, site: Site) -> list[str]:
-    lines = ["# Set-up. No `set -u` here: activation scripts often use variables that are not set."]
+    """Return lines that load modules, put hpctrain on PATH and export the user's variables."""
+    lines = ["# Environment setup. No `set -u` yet: activation scripts often use unset variables."]
     lines += setup(job, site)
     if not job.container and job.program.path:
-        lines.append(
-            f'export PATH={quoted(job.program.path)}:"$PATH"  # of the hpctrain that wrote this'
-        )
+        lines.append(f'export PATH={quoted(job.program.path)}:"$PATH"  # the submitting hpctrain')
     if not job.container and job.program.python_path:
         lines.append(
             f"export PYTHONPATH={quoted(job.program.python_path)}"
-            '"${PYTHONPATH:+:$PYTHONPATH}"  # it runs from its source folder'
+            '"${PYTHONPATH:+:$PYTHONPATH}"  # hpctrain runs from its source folder'
         )
     lines += [f"export {name}={quoted(value)}" for name, value in exported(job, site).items()]
     return [*lines, "set -u"]
 
 
-def _environment(job: Job, site: Site, parts: Parts) -> list[str]:
+def _environment(job: Job, site: Site, snippets: Parts) -> list[str]:
+    """Return lines that set the job id and export defaults which the user has not overridden."""
     base = "/tmp" if job.container else "${TMPDIR:-/tmp}"
     lines = {
-        PLACE: f'export {PLACE}="{base}"  # where libraries cache, off $HOME',
-        "OMP_NUM_THREADS": f"export OMP_NUM_THREADS={parts.threads}",
+        PLACE: f'export {PLACE}="{base}"  # keep compiler caches out of $HOME',
+        "OMP_NUM_THREADS": f"export OMP_NUM_THREADS={snippets.threads}",
         "PYTHONUNBUFFERED": "export PYTHONUNBUFFERED=1",
     }
     if job.container:
-        lines["PYTHONNOUSERSITE"] = (
-            "export PYTHONNOUSERSITE=1  # ~/.local does not belong to the image"
-        )
-    chosen = exported(job, site)
-    allocation = f"{parts.job_id[1:-1]} {parts.nodes} $(($(date +%s) - SECONDS))"
+        lines["PYTHONNOUSERSITE"] = "export PYTHONNOUSERSITE=1  # ignore the host's ~/.local"
+    user_env = exported(job, site)
+    allocation = f"{snippets.job_id[1:-1]} {snippets.nodes} $(($(date +%s) - SECONDS))"
     return [
-        *parts.begin,
+        *snippets.begin,
         f'export {ALLOCATION}="{allocation}"  # to count node-hours',
-        *(line for name, line in lines.items() if name not in chosen),
+        *(line for name, line in lines.items() if name not in user_env),
     ]
 
 
-def _launch(job: Job, site: Site, parts: Parts) -> list[str]:
-    program_words = ("hpctrain",) if job.container else job.program.words
-    program = site.container if job.container else program_words[0]
+def _launch(job: Job, site: Site, snippets: Parts) -> list[str]:
+    """Return lines that build the bash arrays `launch` (launcher) and `train` (hpctrain)."""
+    hpctrain_argv = ("hpctrain",) if job.container else job.program.words
+    program = site.container if job.container else hpctrain_argv[0]
     lines = [
         f"for program in {words([site.launcher, program])}; do",
         '    if ! command -v "$program" >/dev/null; then',
-        '        echo "job $job: no $program on PATH after the set-up" >&2',
+        '        echo "job $job: no $program on PATH after the setup" >&2',
         f"        exit {EXIT_BACKEND}",
         "    fi",
         "done",
-        *parts.launch,
-        *(container_lines(job, site, parts.find_preemptible) if job.container else ()),
-        f"train=({words(program_words)} {'run' if job.words else 'train'})",
-        *(["train+=(--ddp)  # sets RANK, MASTER_ADDR and their like"] if job.ddp else ()),
+        *snippets.launch,
+        *(container_lines(job, site, snippets.find_preemptible) if job.container else ()),
+        f"train=({words(hpctrain_argv)} {'run' if job.words else 'train'})",
+        *(["train+=(--ddp)  # sets RANK, MASTER_ADDR etc., like torchrun"] if job.ddp else ()),
     ]
     if job.words:
-        return [*lines, 'train+=(--out="$out")', *parts.walltime, f"train+=(-- {words(job.words)})"]
+        return [
+            *lines,
+            'train+=(--out="$out")',
+            *snippets.walltime,
+            f"train+=(-- {words(job.words)})",
+        ]
     if job.config:
         lines.append(f"train+=({quoted(path_word(job.config))})")
     lines += [f"train+=(--set={quoted(text)})" for text in job.settings]
@@ -210,57 +219,59 @@ def _launch(job: Job, site: Site, parts: Parts) -> list[str]:
         lines.append('train+=(--set=seed="$seed")')
     if job.grid:
         lines.append('train+=("${settings[@]/#/--set=}")')
-    lines += ['train+=(--out="$out" --resume=auto)', *parts.walltime]
+    lines += ['train+=(--out="$out" --resume=auto)', *snippets.walltime]
     return lines
 
 
 def _wait(site: Site) -> list[str]:
+    """Return lines that start the ranks, wait for the launcher, and kill it if it hangs."""
     return [
-        "wrote() { # a value in status.json, if this attempt wrote it",
+        "status_field() { # print a field of status.json, if this attempt has written the file",
         '    [ "$(cat "$out/status.json" 2>/dev/null)" = "$status_before" ] ||',
         """        sed -nE 's/.*"'"$1"'": *"?([^",}]*).*/\\1/p' "$out/status.json" 2>/dev/null""",
         "}",
         'echo "job $job: attempt $attempt, $(date)"',
         'status_before=$(cat "$out/status.json" 2>/dev/null)',
         '"${launch[@]}" "${train[@]}" &',
-        "launcher=$!",
-        "( # A launcher may wait minutes for a lost node, which the run notices soon, and now and",
-        "  # then stays when all ranks have left. These get 90 s, or 3 s near the time limit,",
-        "  # so that the next job is asked for in time.",
-        "    late=0",
-        '    until [ "$late" -ge 30 ]; do',
+        "launcher_pid=$!",
+        "( # Watchdog: the launcher may hang after a node failure, or after all ranks have exited.",
+        "  # Kill it 9 s after the run reports a lost process, or 90 s after it reports a stop",
+        "  # (sooner near the time limit, to leave time for the requeue).",
+        "    overdue=0",
+        '    until [ "$overdue" -ge 30 ]; do',
         "        sleep 3",
-        '        case "$(wrote exit_code)" in',
-        f"            {EXIT_PROCESS_LOST}) late=$((late + 10)) ;;",
-        f"            {EXIT_STOPPED}) late=$((late + (SECONDS < limit_s - 12 ? 1 : 15))) ;;",
+        '        case "$(status_field exit_code)" in',
+        f"            {EXIT_PROCESS_LOST}) overdue=$((overdue + 10)) ;;",
+        f"            {EXIT_STOPPED}) overdue=$((overdue + (SECONDS < limit_s - 12 ? 1 : 15))) ;;",
         "        esac",
         "    done",
-        '    kill -KILL "$launcher"',
+        '    kill -KILL "$launcher_pid"',
         ") &>/dev/null &",
-        "watch=$!",
+        "watchdog_pid=$!",
         "while :; do",
-        '    wait "$launcher"  # a trapped signal ends it early',
-        '    kill -0 "$launcher" 2>/dev/null || break',
+        '    wait "$launcher_pid"  # returns early on a trapped signal',
+        '    kill -0 "$launcher_pid" 2>/dev/null || break',
         "done",
-        'wait "$launcher"  # its own exit code, also if a signal came in the last moment',
+        'wait "$launcher_pid"  # get its exit code even if a signal has just arrived',
         "rc=$?",
-        'kill "$watch" 2>/dev/null',
-        *(['rm -rf "$session" "$daemon"'] if by_open_mpi(site) else ()),
+        'kill "$watchdog_pid" 2>/dev/null',
+        *(['rm -rf "$session_dir" "$daemon_wrapper"'] if by_open_mpi(site) else ()),
     ]
 
 
-def _ending(site: Site, parts: Parts) -> list[str]:
+def _ending(site: Site, snippets: Parts) -> list[str]:
+    """Return lines that set `rc` to the run's exit code, from status.json or the launcher."""
     # After a rank's abort, Open MPI's mpirun and srun with PMIx return that rank's code. Others
     # return the 137 or 143 of the ranks that they kill, which does not prove that one died first.
     killed = '[ "$rc" -gt 128 ]'
     if not (by_open_mpi(site) or (site.launcher == "srun" and site.srun_mpi.startswith("pmix"))):
         killed += ' && [ "$rc" -ne 137 ] && [ "$rc" -ne 143 ]'
     return [
-        "# The run's own word on how it ended counts. Launchers hide exit codes (PALS, srun with",
-        "# pmi2) or crash when all ranks have left (mpirun); without that word theirs has to do.",
-        f'if [ "$(wrote job_id)" = {parts.job_id} ]; then',
-        "    code=$(wrote exit_code)",
-        '    if [ "$code" = null ]; then  # killed before it could say more',
+        "# Prefer the exit code in status.json to the launcher's. Some launchers hide the code",
+        "# (PALS, srun with pmi2) or crash after all ranks have exited (mpirun).",
+        f'if [ "$(status_field job_id)" = {snippets.job_id} ]; then',
+        "    code=$(status_field exit_code)",
+        '    if [ "$code" = null ]; then  # killed before it wrote an exit code',
         '        [ "$rc" -ne 0 ] || rc=1',
         f'    elif [ "$code" = {EXIT_INTERNAL} ] && {killed}; then',
         '        echo "job $job: a rank was killed ($rc), and another one then failed with $code"',
@@ -273,87 +284,86 @@ def _ending(site: Site, parts: Parts) -> list[str]:
     ]
 
 
-def _after(job: Job, parts: Parts) -> list[str]:
+def _after(job: Job, snippets: Parts) -> list[str]:
+    """Return lines that decide from the exit code whether to exit, restart or requeue."""
     if job.after_stop == "exit":
         return [
-            '[ -z "$told" ] || echo "job $job: told to end"',
-            f'exit "$rc"  # {EXIT_STOPPED}: stopped early; submit this script again to go on',
+            '[ -z "$cancelled" ] || echo "job $job: received SIGTERM"',
+            f'exit "$rc"  # {EXIT_STOPPED}: stopped early; submit this script again to resume',
         ]
-    final = " | ".join(map(str, (*_FINAL, *_NO_COMMAND)))
+    permanent = " | ".join(map(str, (*_FINAL, *_NO_COMMAND)))
+    restart = [f"    {line}" for line in snippets.again]
     return [
-        *parts.at_limit,
-        'if [ -n "$told" ]; then',
-        f'    echo "job $job: told to end. Unless it is back in the queue ({parts.look} $job),"',
-        '    echo "job $job: submit the script again to go on"',
+        *snippets.at_limit,
+        'if [ -n "$cancelled" ]; then',
+        f'    echo "job $job: received SIGTERM. Unless it was requeued ({snippets.look} $job),"',
+        '    echo "job $job: submit the script again to resume"',
         '    exit "$rc"',
         "fi",
-        '[ "$attempt" -gt 1 ] || rm -f "$failures"',
-        "give_way() { # to a living job that has the run, as after hpctrain stop and a new submit",
-        '    local claims=("$out"/claims/????????) beat',
-        '    local last="${claims[-1]}"',
-        f"""    grep -qsF '"job_id": "'{parts.job_id}'"' "$last/owner.json" && return""",
-        '    beat=$(cat "$last/heartbeat" 2>/dev/null) || return',
+        '[ "$attempt" -gt 1 ] || rm -f "$failure_file"',
+        "exit_if_superseded() { # if another running job holds the run's lock, as after a resubmit",
+        '    local locks=("$out"/claims/????????) heartbeat',
+        '    local lock="${locks[-1]}"',
+        f"""    grep -qsF '"job_id": "'{snippets.job_id}'"' "$lock/owner.json" && return""",
+        '    heartbeat=$(cat "$lock/heartbeat" 2>/dev/null) || return',
         "    sleep 12",
-        '    [ "$(cat "$last/heartbeat" 2>/dev/null)" != "$beat" ] || return',
-        '    echo "job $job: another job trains $out, so this one ends for good"',
+        '    [ "$(cat "$lock/heartbeat" 2>/dev/null)" != "$heartbeat" ] || return',
+        '    echo "job $job: another job is training $out, so this one is not restarted"',
         '    exit "$rc"',
         "}",
         'case "$rc" in',
         "    0)",
-        '        rm -f "$failures"',
+        '        rm -f "$failure_file"',
         "        exit 0",
         "        ;;",
         f"    {EXIT_STOPPED}) # stopped early with a good checkpoint",
-        '        rm -f "$failures"',
-        f'        if [ -e "$out/STOP" ]{parts.unless_asked}; then',
-        '            echo "job $job: ended by hpctrain stop; submit the script again to go on"',
+        '        rm -f "$failure_file"',
+        f'        if [ -e "$out/STOP" ]{snippets.unless_asked}; then',
+        '            echo "job $job: ended by hpctrain stop; submit the script again to resume"',
         '            exit "$rc"',
         "        fi",
-        "        give_way  # its start removed the STOP file",
+        "        exit_if_superseded  # a newer job may have removed the STOP file",
         "        ;;",
-        f"    {final})",
-        "        # hpctrain or the shell has said why; the same again would end the same way",
+        f"    {permanent})",
+        "        # permanent errors, already reported: a retry would fail in the same way",
         '        exit "$rc"',
         "        ;;",
         "    *) # a rank, a node or the launcher was lost",
-        "        give_way",
-        '        saved=("$out"/checkpoints/step-????????)',
-        '        if [ "${saved[-1]}" -nt "$failures" ]; then',
-        '            rm -f "$failures"  # the run went on since the last failure',
+        "        exit_if_superseded",
+        '        checkpoints=("$out"/checkpoints/step-????????)',
+        '        if [ "${checkpoints[-1]}" -nt "$failure_file" ]; then',
+        '            rm -f "$failure_file"  # progress since the last failure',
         "        fi",
-        '        failed=$(($(cat "$failures" 2>/dev/null || echo 0) + 1))',
-        '        if [ ! -d "$out/checkpoints" ] || [ "$failed" -gt "$max_failures" ]; then',
-        '            echo "job $job: not started again after failure $failed ($rc)"',
+        '        failures=$(($(cat "$failure_file" 2>/dev/null || echo 0) + 1))',
+        '        if [ ! -d "$out/checkpoints" ] || [ "$failures" -gt "$max_failures" ]; then',
+        '            echo "job $job: not restarted after failure $failures ($rc)"',
         '            exit "$rc"',
         "        fi",
-        '        echo "$failed" >"$failures"',
-        *(["        again=yes"] if parts.again else ()),
+        '        echo "$failures" >"$failure_file"',
+        *(["        restart_in_place=yes"] if snippets.again else ()),
         "        ;;",
         "esac",
         'if [ "$attempt" -ge "$max_attempts" ]; then',
-        '    echo "job $job: $max_attempts attempts are over; submit the script again to go on"',
+        '    echo "job $job: all $max_attempts attempts used; submit the script again to resume"',
         '    exit "$rc"',
         "fi",
-        *(
-            ['if [ -n "${again-}" ]; then', *(f"    {x}" for x in parts.again), "fi"]
-            if parts.again
-            else ()
-        ),
-        *_go_on(parts.requeue if job.after_stop == "requeue" else parts.chain),
+        *(['if [ -n "${restart_in_place-}" ]; then', *restart, "fi"] if restart else ()),
+        *_go_on(snippets.requeue if job.after_stop == "requeue" else snippets.chain),
         'exit "$rc"',
     ]
 
 
 def _go_on(commands: Sequence[str]) -> list[str]:
+    """Return the requeue or resubmit commands, preceded by the `retry` function they use."""
     return [
-        'echo "job $job: asks for its continuation"',
-        "insist() { # for 5 minutes, or until the job ends: a busy scheduler may not answer",
+        'echo "job $job: queueing the next attempt"',
+        "retry() { # for 5 minutes or until SIGTERM: a busy scheduler may not respond",
         "    for _ in {1..30}; do",
         '        "$@" && return',
         "        sleep 10",
-        '        [ -z "$told" ] || break',
+        '        [ -z "$cancelled" ] || break',
         "    done",
-        '    echo "job $job: no continuation, $1 failed: submit the script again to go on"',
+        '    echo "job $job: not requeued, $1 failed: submit the script again to resume"',
         "}",
         *commands,
     ]

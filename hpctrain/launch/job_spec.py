@@ -1,7 +1,7 @@
-"""One job as its script needs it: what may stand in a directive, and how values are quoted.
+"""The validated specification of a batch job, with parsers for its options and shell quoting.
 
-Directives (#SBATCH, #PBS) are read by the scheduler and know no quoting that one could rely on, so
-their values are checked against short patterns. Everything else reaches the shell quoted.
+Directives (#SBATCH, #PBS) are read by the scheduler, which has no reliable quoting, so their
+values are checked against short patterns. Everything else reaches the shell quoted.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NAME = r"[A-Za-z][A-Za-z0-9._-]{0,63}"
 _MEMORY = r"(\d{1,9})(?:\s?([KMGT])(?:i?B)?)?"
 MAX_TIME_DAYS = 366
 MAX_LEAD_S = 65534
-"""SLURM keeps the lead of a signal in 16 bits."""
+"""SLURM stores the lead time of --signal in 16 bits."""
 _SHORTEST_S = 60
 _LEAD_S = 300
 _RESERVED = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", *CHAIN_VARIABLES)
@@ -35,79 +35,79 @@ _RESERVED = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", *CHAIN_VARIABLES)
 
 @dataclass(frozen=True)
 class Program:
-    """How a job finds hpctrain."""
+    """The command and the search paths with which a job script starts hpctrain."""
 
     words: tuple[str, ...] = ("hpctrain",)
     path: str = ""
-    """Folder to put first on PATH; "" where the site's set-up or the container does that."""
+    """Folder to prepend to PATH; "" if the site's setup or the container provides hpctrain."""
     python_path: str = ""
     """Folder to put first on PYTHONPATH; "" for an installed hpctrain."""
 
 
 @dataclass(frozen=True)
 class Job(JobOptions):
-    """What to run, on what, and what to do when it ends early. Checked when it is made.
+    """Specification of a batch job: its command, resources and restart policy.
 
     Raises:
-        UsageError: a value that is not allowed; names the option and what is.
+        UsageError: At construction, for an invalid value; names the option and the allowed values.
     """
 
     name: str
     out: str
     """Run folder; with several seeds -seed-N is appended."""
     folder: str
-    """Of the job's own files: its script, logs and counters."""
+    """Folder of the job's own files: its script, logs and failure counters."""
     script: str
-    """Where the script will be kept."""
+    """Path at which the job script is stored."""
     limit_s: int
-    """--time."""
+    """The job's time limit (--time), in seconds."""
     after_stop: Continue
     config: str = ""
-    """Where the configuration is kept; "": that of the run, else the built-in one."""
+    """Path of the stored configuration; "": use the run folder's, else the built-in one."""
     tables: str = ""
-    """The text of that file."""
+    """The TOML text to store at `config`, with its base files merged in."""
     words: tuple[str, ...] = ()
-    """A program of one's own, which calls `track`, instead of `hpctrain train`."""
+    """Command line of a user's training script that calls `track`; empty for `hpctrain train`."""
     ddp: bool = False
-    """Whether it is given the variables of torch.distributed."""
+    """True if the user's script gets the environment variables of torch.distributed."""
     settings: tuple[str, ...] = ()
-    """Each table.key=value, as --set."""
+    """Configuration overrides, each table.key=value as for --set."""
     budgets: Mapping[str, str] = field(default_factory=dict)
-    """`train.budget` of each run folder whose run has one."""
+    """The node-hour budget (`train.budget`) by run folder, for the runs that have one."""
     ranks_per_node: int = 1
     gpus_per_node: int = 0
     gpu_kind: str = ""
-    """SLURM: a100; "": any."""
+    """SLURM's GPU type, such as a100; "": any."""
     memory: str = ""
-    """Of a node, as SLURM writes it: 64G; "0": all."""
+    """Memory per node in SLURM's notation, such as 64G; "0": all of it."""
     container: str = ""
     binds: tuple[str, ...] = ()
-    """Folders that the run reads and writes, for the container."""
+    """Folders to bind-mount into the container, because the run reads or writes them."""
     staged: bool = False
-    """Whether it copies data to $TMPDIR."""
+    """True if the run copies its data set to node-local $TMPDIR."""
     environment: Mapping[str, str] = field(default_factory=dict)
     directives: tuple[str, ...] = ()
     seeds: tuple[int, ...] = ()
     grid: tuple[Variant, ...] = ()
-    """A run for each, in place of `seeds`."""
+    """The runs of a grid search, one array task each; replaces `seeds`."""
     lead_s: int = 0
-    """How long before the end SLURM sends SIGUSR1; 0: by the rule, see `lead`."""
+    """Seconds before the time limit at which SLURM sends SIGUSR1; 0: the default."""
     program: Program = Program()
     site: str = ""
-    """Name of the profile, for the header."""
+    """Name of the site profile, for the script's header comment."""
     command: tuple[str, ...] = ()
-    """Words of the command line that asked for the job, for the header."""
+    """The `hpctrain submit` command line that created the job, for the script's header comment."""
     warnings: tuple[str, ...] = ()
-    """What does not fit between the configuration and this job, or is missing."""
+    """Warnings about missing data, or about a configuration that does not match the resources."""
 
     def __post_init__(self) -> None:
-        """Check everything once, so that no renderer has to."""
+        """Validate all fields once, so that the script generators can rely on them."""
         _match("--name", self.name, NAME, "a letter, then up to 63 letters, digits, '.', '_', '-'")
         self.check()
         require_count("--gpus-per-node", self.gpus_per_node, 0)
         require_count("--ranks-per-node", self.ranks_per_node, 1)
-        if self.at_least > self.nodes:
-            raise UsageError(f"--at-least {self.at_least}: must be at most --nodes {self.nodes}")
+        if self.min_nodes > self.nodes:
+            raise UsageError(f"--min-nodes {self.min_nodes}: must be at most --nodes {self.nodes}")
         if not _SHORTEST_S <= self.limit_s <= MAX_TIME_DAYS * 86400:
             raise UsageError(
                 f"--time {self.limit_s} s: must be between 1 minute and {MAX_TIME_DAYS} days"
@@ -134,42 +134,48 @@ class Job(JobOptions):
             raise UsageError("an empty path: give a folder")
         if len(set(self.seeds)) < len(self.seeds) or len(self.seeds) > MAX_RUNS:
             raise UsageError(f"--seeds: each seed once, and at most {MAX_RUNS}")
-        own = [text for text in self.settings if text.partition("=")[0].strip() == "seed"]
-        if self.seeds and own:
-            raise UsageError(f"--seeds and --set {own[0]}: give one of the two")
+        seed_overrides = [
+            text for text in self.settings if text.partition("=")[0].strip() == "seed"
+        ]
+        if self.seeds and seed_overrides:
+            raise UsageError(f"--seeds and --set {seed_overrides[0]}: give one of the two")
 
     @property
     def array(self) -> bool:
-        """Whether the scheduler gets an array of jobs, one per run."""
+        """True if the job is submitted as a job array, with one task per run."""
         return self.n_runs > 1
 
     @property
     def n_runs(self) -> int:
-        """Runs that differ in seeds or settings."""
+        """Number of runs in the job: one per seed or grid point, and at least one."""
         return max(len(self.seeds), len(self.grid), 1)
 
     @property
     def tasks(self) -> str:
-        """Numbers of the array's jobs, as both schedulers read them: 0-99, or 0-99%10."""
+        """Index range of the job array in SLURM and PBS syntax: 0-99, or 0-99%10 if throttled."""
         throttle = f"%{self.at_once}" if 0 < self.at_once < self.n_runs else ""
         return f"0-{self.n_runs - 1}{throttle}"
 
     @property
     def outlives_nodes(self) -> bool:
-        """Whether the run goes on in the same allocation when a node is lost."""
-        return self.spare > 0 or 0 < self.at_least < self.nodes
+        """True if the run restarts in the same allocation after a node failure."""
+        return self.spare > 0 or 0 < self.min_nodes < self.nodes
 
     @property
     def lead(self) -> int:
-        """Seconds before the end at which SLURM sends SIGUSR1: 5 minutes, at most a sixth.
+        """Seconds before the time limit at which SLURM sends SIGUSR1 to request a checkpoint.
 
-        SLURM may send it up to 60 s earlier (its manual; seen).
+        The default is 5 minutes, but at most a sixth of the limit. SLURM may send the signal up to
+        60 s earlier (documented, and observed).
         """
         return self.lead_s or min(_LEAD_S, self.limit_s // 6)
 
 
 def quoted(text: str) -> str:
-    """One word of bash that stands for exactly this text, on one line. Local, pure."""
+    """Quote text as a single bash word on one line, escaping any control characters.
+
+    Local, pure.
+    """
     if text.isprintable():
         return shlex.quote(text)
     parts = []
@@ -180,15 +186,15 @@ def quoted(text: str) -> str:
 
 
 def path_word(text: str) -> str:
-    """A path that no program takes for a flag or, like mpirun ":", for a separator. Local, pure."""
+    """Prefix a path with ./ if it could be mistaken for a flag or for mpirun's ":". Local, pure."""
     return f"./{text}" if text[:1] in ("-", ":") else text
 
 
 def parse_limit(text: str) -> int:
-    """Whole seconds of a time limit, in the forms of SLURM and PBS, or with a unit. Local.
+    """Parse a time limit in SLURM or PBS notation, or with a unit (4h), into seconds. Local.
 
     Raises:
-        UsageError: it is none, or a number alone.
+        UsageError: The text is no time limit, or is a bare number, whose unit would be ambiguous.
     """
     text = text.strip()
     if re.fullmatch(r"[\d.]+", text):
@@ -206,7 +212,7 @@ def parse_limit(text: str) -> int:
 
 
 def parse_seeds(text: str) -> tuple[int, ...]:
-    """`1,2,5-7` as numbers. Local.
+    """Parse a list of seeds and seed ranges, such as `1,2,5-7`, into integers. Local.
 
     Raises:
         UsageError: it is no such list.
@@ -225,19 +231,19 @@ def parse_seeds(text: str) -> tuple[int, ...]:
 
 
 def parse_environment(texts: Sequence[str]) -> dict[str, str]:
-    """NAME=VALUE texts as a dictionary. Local.
+    """Parse the NAME=VALUE arguments of --env into a dictionary. Local.
 
     Raises:
         UsageError: a text without "=".
     """
     pairs = [text.partition("=") for text in texts]
-    if wrong := [name for name, equals, _ in pairs if not equals]:
-        raise UsageError(f"--env {wrong[0]}: write NAME=VALUE")
+    if malformed := [name for name, equals, _ in pairs if not equals]:
+        raise UsageError(f"--env {malformed[0]}: write NAME=VALUE")
     return {name: value for name, _, value in pairs}
 
 
 def parse_words(option: str, text: str) -> list[str]:
-    """The words of a command, as a shell parts them. Local.
+    """Split an option's value into command-line arguments as a shell does. Local.
 
     Raises:
         UsageError: a quotation mark is missing.
@@ -249,7 +255,7 @@ def parse_words(option: str, text: str) -> list[str]:
 
 
 def this_program() -> Program:
-    """The hpctrain of this very Python: its console script, else its source folder. Local."""
+    """Locate this Python's hpctrain: its console script, else `python -m hpctrain`. Local."""
     folder = str(Path(sys.executable).parent)
     if shutil.which("hpctrain", path=folder):
         return Program(path=folder)
@@ -258,31 +264,33 @@ def this_program() -> Program:
 
 
 def parse_gpus(text: str) -> tuple[str, int]:
-    """Kind and number of GPUs: a100:4 as ("a100", 4), 4 as ("", 4). Local, pure.
+    """Parse --gpus-per-node into a GPU type and a count: a100:4 is ("a100", 4), 4 is ("", 4).
+
+    Local.
 
     Raises:
         UsageError: it is neither.
     """
-    found = re.fullmatch(rf"(?:({GPU_KIND}):)?(\d{{1,99}})", text.strip())
-    if not found:
+    match = re.fullmatch(rf"(?:({GPU_KIND}):)?(\d{{1,99}})", text.strip())
+    if not match:
         raise UsageError(f"--gpus-per-node {text}: a number, or a kind and a number: 4, a100:4")
-    return found[1] or "", int(found[2])
+    return match[1] or "", int(match[2])
 
 
 def parse_memory(text: str) -> str:
-    """Memory as people type it, as SLURM writes it: 64gb as 64G. Local, pure.
+    """Convert a memory size such as 64gb to SLURM's notation, 64G. Local, pure.
 
     Raises:
         UsageError: it is no amount of memory, or a number alone.
     """
-    found = re.fullmatch(_MEMORY, text.strip(), re.IGNORECASE)
-    if not found:
+    match = re.fullmatch(_MEMORY, text.strip(), re.IGNORECASE)
+    if not match:
         raise UsageError(
             f"--mem {text!r}: a number and K, M, G or T, with up to 9 digits; 0: all there is"
         )
-    if found[2] is None and int(found[1]):
+    if match[2] is None and int(match[1]):
         raise UsageError(f"--mem {text}: write {text.strip()}G or {text.strip()}M; 0: all there is")
-    return f"{found[1]}{found[2].upper()}" if found[2] else "0"
+    return f"{match[1]}{match[2].upper()}" if match[2] else "0"
 
 
 def _match(option: str, text: str, pattern: str, allowed: str) -> None:

@@ -1,6 +1,6 @@
-"""Finds the mistakes of a job that would otherwise show only after its wait in the queue.
+"""Detects mistakes in a job before submission, which would otherwise show only after queueing.
 
-They are warnings and not errors: data may exist on the compute nodes alone, for example.
+They are warnings and not errors: data may exist only on the compute nodes, for example.
 """
 
 from __future__ import annotations

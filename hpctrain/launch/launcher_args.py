@@ -1,50 +1,75 @@
-"""Words that start the ranks, as far as the scripts of both schedulers share them. Text only."""
+"""Job script lines that SLURM and PBS share: site setup, launcher flags and exported variables."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from hpctrain.launch.job_spec import Job, quoted
+from hpctrain.launch.mpirun_session_dir import script_lines
 from hpctrain.launch.site_profile import Site
 
 MPIRUN = (
-    "# By its path: only so does Open MPI find its own daemon on nodes that it reaches by ssh.",
+    "# Use the absolute path: Open MPI derives its daemon's path on ssh-reached nodes from it.",
     'launch=("$(command -v mpirun)" -n "$ranks")',
 )
-"""Lines that begin the array `launch`."""
+"""Script lines that initialise the bash array `launch` with mpirun."""
+
+
+def render_mpirun_command(
+    job: Job, site: Site, job_vars: tuple[str, ...], host_lines: list[str], *, remote_shell: bool
+) -> list[str]:
+    """Return script lines that fill the bash array `launch` with an mpirun command. Local, pure.
+
+    Args:
+        job: The job to launch.
+        site: Decides between the flags of Open MPI and those of MPICH.
+        job_vars: The scheduler's environment variables to forward to the ranks.
+        host_lines: Lines that add a host file, if mpirun cannot get the nodes from the scheduler.
+        remote_shell: True if mpirun may reach other nodes by ssh.
+    """
+    if site.mpi == "mpich":
+        return [*MPIRUN, *host_lines, *flags(job, site, '-ppn "$ranks_per_node"')]
+    placement = flags(job, site, '--map-by "ppr:$ranks_per_node:node" --bind-to none')
+    wrapper = script_lines(job, remote_shell=remote_shell)
+    return [*MPIRUN, *host_lines, *placement, *forward_by_open_mpi(job, site, job_vars), *wrapper]
 
 
 def flags(job: Job, site: Site, default: str) -> list[str]:
-    """Lines that add the flags which place the ranks, and the site's own. Local, pure.
+    """Return script lines that add the rank placement flags and the site's launcher flags. Local.
 
     Args:
-        job: For the numbers in the site's flags.
-        site: Its `placement` takes the place of `default`.
-        default: Flags as bash.
+        job: Provides the values of placeholders such as {nodes} in the site's `placement`.
+        site: Its `placement`, if set, replaces `default`.
+        default: Default placement flags, as bash text.
     """
-    placing = default if site.placement is None else words(site.placement)
+    placement = default if site.placement is None else words(site.placement)
     for name, value in (
         ("{nodes}", job.nodes),
         ("{ranks}", job.nodes * job.ranks_per_node),
         ("{ranks_per_node}", job.ranks_per_node),
         ("{cpus_per_rank}", job.cpus_per_rank),
     ):
-        placing = placing.replace(name, str(value))
-    return [f"launch+=({some})" for some in (placing, words(site.launcher_flags)) if some]
+        placement = placement.replace(name, str(value))
+    return [f"launch+=({text})" for text in (placement, words(site.launcher_flags)) if text]
 
 
 def words(texts: Iterable[str]) -> str:
-    """Words of bash, quoted. Local, pure."""
+    """Quote each argument for bash and join them with spaces. Local, pure."""
     return " ".join(quoted(text) for text in texts)
 
 
 def setup(job: Job, site: Site) -> list[str]:
-    """Lines of the site's own set-up, which note what it exports for Open MPI's mpirun. Pure."""
+    """Return script lines that load the site's modules and run its setup commands. Local, pure.
+
+    For Open MPI's mpirun they also collect the names of newly exported variables, to forward them.
+    """
     lines = _of_the_site(job, site)
     if not lines or not by_open_mpi(site):
         return lines
-    new = 'mapfile -t new < <(compgen -e | grep -vxF "$known")  # variables; mpirun passes them on'
-    return ["known=$(compgen -e)", *lines, new]
+    collect_exports = (
+        'mapfile -t setup_exports < <(compgen -e | grep -vxF "$old_exports")  # for mpirun -x'
+    )
+    return ["old_exports=$(compgen -e)", *lines, collect_exports]
 
 
 def _of_the_site(job: Job, site: Site) -> list[str]:
@@ -53,31 +78,34 @@ def _of_the_site(job: Job, site: Site) -> list[str]:
 
 
 def by_open_mpi(site: Site) -> bool:
-    """Whether Open MPI's mpirun starts the ranks. Local, pure."""
+    """Return True if the site starts the ranks with Open MPI's mpirun. Local, pure."""
     return site.launcher == "mpirun" and site.mpi == "openmpi"
 
 
-def forward_by_open_mpi(job: Job, site: Site, of_the_job: tuple[str, ...]) -> list[str]:
-    """Lines that make Open MPI's mpirun pass the environment on to other nodes. Local, pure.
+def forward_by_open_mpi(job: Job, site: Site, scheduler_vars: tuple[str, ...]) -> list[str]:
+    """Return script lines that forward environment variables to other nodes with `mpirun -x`.
+
+    Local.
 
     Args:
-        job: For its own variables.
-        site: The same.
-        of_the_job: The scheduler's, which rank 0 reads, also on another node than the script's.
+        job: Provides the variables of --env.
+        site: Provides the variables of the site profile.
+        scheduler_vars: The scheduler's variables that rank 0 reads; it may run on another node than
+            the script.
     """
-    own = [*exported(job, site), "OMP_NUM_THREADS", "PYTHONUNBUFFERED"]
-    names = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", *dict.fromkeys(own)]
-    names += of_the_job
-    by_setup = ' "${new[@]}"' if _of_the_site(job, site) else ""
+    job_vars = [*exported(job, site), "OMP_NUM_THREADS", "PYTHONUNBUFFERED"]
+    names = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", *dict.fromkeys(job_vars)]
+    names += scheduler_vars
+    setup_exports = ' "${setup_exports[@]}"' if _of_the_site(job, site) else ""
     return [
-        f'for name in {words(names)} "${{!HPCTRAIN_@}}"{by_setup}; do',
+        f'for name in {words(names)} "${{!HPCTRAIN_@}}"{setup_exports}; do',
         '    [ -z "${!name+set}" ] || launch+=(-x "$name")',
         "done",
     ]
 
 
 def exported(job: Job, site: Site) -> dict[str, str]:
-    """Variables that site and person set for all ranks. Local, pure."""
-    reach = dict.fromkeys(("OMPI_MCA_plm_rsh_agent", "PRTE_MCA_plm_ssh_agent"), site.agent)
-    agent = {"OMPI_MCA_plm": "rsh", "PRTE_MCA_plm": "ssh", **reach} if site.agent else {}
+    """Return the environment variables that the site profile and --env set for all ranks. Local."""
+    remote_shell = dict.fromkeys(("OMPI_MCA_plm_rsh_agent", "PRTE_MCA_plm_ssh_agent"), site.agent)
+    agent = {"OMPI_MCA_plm": "rsh", "PRTE_MCA_plm": "ssh", **remote_shell} if site.agent else {}
     return {**agent, **site.environment, **job.environment}

@@ -1,8 +1,8 @@
-"""Where Open MPI's mpirun keeps its files, which its ranks read: in folders of this user's own.
+"""Gives Open MPI's mpirun a private session directory, and shields it from SIGTERM in batch jobs.
 
-Left to itself it makes a folder in /tmp whose name anybody can foretell, and takes one that is
-there already, whoever made it (tried with 4.1.4 and 5.0.11). So does its daemon on each other node.
-The same lines of a job script keep mpirun and its daemons alive while the ranks save after SIGTERM.
+By default mpirun creates a directory with a predictable name in /tmp, and reuses an existing one
+whoever owns it (tested with 4.1.4 and 5.0.11). So does its daemon on every other node. The same
+script lines keep mpirun and its daemons alive while the ranks write a checkpoint after SIGTERM.
 """
 
 from __future__ import annotations
@@ -20,92 +20,100 @@ from hpctrain.transport.private_tmpdir import private_folder
 
 _MPIRUN = ("mpirun", "mpiexec", "orterun", "prterun")
 _PLACES = ("OMPI_MCA_orte_tmpdir_base", "PRTE_MCA_prte_tmpdir_base")
-"""How Open MPI 4 and 5 are told."""
+"""Environment variables that set the parent of the session directory in Open MPI 4 and 5."""
 _IN_A_SCRIPT = r"""
-# A preemption sends SIGTERM to every process of the job, and mpirun and its daemons would kill the
-# ranks before these have saved. So they run with SIGTERM blocked; the ranks still receive it.
-block=(env --block-signal=TERM)
-agent="${block[*]} "
-if ! "${block[@]}" true 2>/dev/null; then  # coreutils before 8.31
-    block=(perl -MPOSIX -e 'sigprocmask(SIG_BLOCK, POSIX::SigSet->new(SIGTERM)); exec @ARGV')
+# Preemption sends SIGTERM to every process of the job. mpirun and its daemons would then kill the
+# ranks before they checkpoint, so they run with SIGTERM blocked. The ranks still receive it.
+block_term=(env --block-signal=TERM)
+agent="${block_term[*]} "
+if ! "${block_term[@]}" true 2>/dev/null; then  # coreutils before 8.31
+    block_term=(perl -MPOSIX -e 'sigprocmask(SIG_BLOCK, POSIX::SigSet->new(SIGTERM)); exec @ARGV')
     agent=
 fi
-if ! "${block[@]}" true 2>/dev/null; then
-    echo "job $job: neither env --block-signal nor perl is here: a preemption will not save first"
-    block=(env)
+if ! "${block_term[@]}" true 2>/dev/null; then
+    echo "job $job: neither env --block-signal nor perl is available: no checkpoint on preemption"
+    block_term=(env)
 fi
-# Anybody can take a name in /tmp before Open MPI does. So on every node its own files lie in a
-# folder that is made for this start and removed with it. A site that chose a place keeps it.
-session=
-daemon=
-chosen=("${launch[0]%/*/*}"/etc/{,openmpi/}*mca-params*.conf /etc/openmpi/*mca-params*.conf)
-chosen+=(~/.openmpi/mca-params.conf ~/.prte/mca-params.conf)
-site_sets() {
-    { env && echo "${launch[@]}" && cat "${chosen[@]}"; } 2>/dev/null | grep -qE "^[^#]*($1)"
+# Open MPI's session directory in /tmp has a predictable name that another user could take. So
+# each node gets a private one for this attempt, unless the site has configured a location.
+session_dir=
+daemon_wrapper=
+mca_files=("${launch[0]%/*/*}"/etc/{,openmpi/}*mca-params*.conf /etc/openmpi/*mca-params*.conf)
+mca_files+=(~/.openmpi/mca-params.conf ~/.prte/mca-params.conf)
+is_configured() { # true if the environment, a flag or an MCA file sets this parameter
+    { env && echo "${launch[@]}" && cat "${mca_files[@]}"; } 2>/dev/null | grep -qE "^[^#]*($1)"
 }
-start=(env)
-if ! site_sets 'tmpdir_base|launch.agent|--tmpdir'; then
+mpi_env=(env)
+if ! is_configured 'tmpdir_base|launch.agent|--tmpdir'; then
     mkdir -p "${TMPDIR:-/tmp}"
-    session=$(mktemp -dt mpi-own.XXXXXX) || exit 73
-    daemon=$(mktemp "$PWD"/FOLDER/daemon.XXXXXX) || exit 73
-    { declare -p block && cat; } >"$daemon" <<'END'
-{ # Starts Open MPI's daemon on another node. In braces bash reads all of it at once.
-[[ $* != *--daemonize* ]] || exec "${block[@]}" "$@"  # it would outlive this shell
+    session_dir=$(mktemp -dt mpi-own.XXXXXX) || exit 73
+    daemon_wrapper=$(mktemp "$PWD"/FOLDER/daemon.XXXXXX) || exit 73
+    { declare -p block_term && cat; } >"$daemon_wrapper" <<'END'
+{ # Wrapper of Open MPI's daemon on other nodes. The braces make bash read the whole file first.
+[[ $* != *--daemonize* ]] || exec "${block_term[@]}" "$@"  # it would outlive this shell
 mkdir -p "${TMPDIR:-/tmp}"
-own=$(mktemp -dt mpi-own.XXXXXX) || exit 73
-export {OMPI_MCA_orte,PRTE_MCA_prte}_tmpdir_base="$own"  # srun hands on the first node's
-trap : HUP INT QUIT TERM USR1 USR2  # this shell stays, to tidy up
-"${block[@]}" "${@/*\/mpi-own.??????*/$own}"
+session_dir=$(mktemp -dt mpi-own.XXXXXX) || exit 73
+export {OMPI_MCA_orte,PRTE_MCA_prte}_tmpdir_base="$session_dir"  # override the first node's
+trap : HUP INT QUIT TERM USR1 USR2  # survive signals, to clean up afterwards
+"${block_term[@]}" "${@/*\/mpi-own.??????*/$session_dir}"
 code=$?
-rm -rf "$own"
+rm -rf "$session_dir"
 exit "$code"
 }
 END
-    [[ $daemon == *[^[:alnum:]/._+@-]* ]] || agent="bash $daemon "  # a path that mpirun can parse
-    start+=({OMPI_MCA_orte,PRTE_MCA_prte}_tmpdir_base="$session")
+    [[ $daemon_wrapper == *[^[:alnum:]/._+@-]* ]] || agent="bash $daemon_wrapper "  # if parsable
+    mpi_env+=({OMPI_MCA_orte,PRTE_MCA_prte}_tmpdir_base="$session_dir")
 fi
-site_sets launch.agent ||
-    start+=(OMPI_MCA_orte_launch_agent="${agent}orted" PRTE_MCA_prte_launch_agent="${agent}prted")
-launch=("${start[@]}" "${block[@]}" "${launch[@]}")
+is_configured launch.agent ||
+    mpi_env+=(OMPI_MCA_orte_launch_agent="${agent}orted" PRTE_MCA_prte_launch_agent="${agent}prted")
+launch=("${mpi_env[@]}" "${block_term[@]}" "${launch[@]}")
 """
 _KEEP_REMOTE_SHELL = r"""
 # The ssh through which mpirun reaches a node gets SIGTERM too, and mpirun would abort with it.
 if env --block-signal=TERM true 2>/dev/null; then
-    remote_shell=$({ cat "${chosen[@]}"; env; } 2>/dev/null |
+    remote_shell=$({ cat "${mca_files[@]}"; env; } 2>/dev/null |
         sed -nE 's/^[A-Za-z_ ]*_(rsh|ssh)_agent *= *"?([^"]*).*/\2/p' | tail -n 1)
     remote_shell="env --block-signal=TERM ${remote_shell:-ssh}"
     export OMPI_MCA_plm_rsh_agent="$remote_shell" PRTE_MCA_plm_ssh_agent="$remote_shell"
 else
-    echo "job $job: env lacks --block-signal: over ssh, a preemption will not save first"
+    echo "job $job: env lacks --block-signal: over ssh, no checkpoint on preemption"
 fi
 """
 
 
 def script_lines(job: Job, *, remote_shell: bool) -> list[str]:
-    """Return the lines of a job script that change `launch`, once it has mpirun's flags. Local.
+    """Return script lines that block SIGTERM for mpirun and give it a private session folder.
+
+    Local.
+
+    They wrap the bash array `launch`, so they must follow the lines that add mpirun's flags.
 
     Args:
-        job: Its folder takes a helper script.
-        remote_shell: Whether mpirun may reach other nodes by ssh, and not through SLURM.
+        job: A helper script is written into its folder.
+        remote_shell: True if mpirun may reach other nodes by ssh instead of through SLURM.
     """
     text = _IN_A_SCRIPT.rstrip() + (_KEEP_REMOTE_SHELL if remote_shell else "")
     return text.strip().replace("FOLDER", quoted(job.folder)).splitlines()
 
 
 def settings(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
-    """Variables for a launcher that hpctrain starts itself; none where the site chose. Local.
+    """Return environment variables that give a local mpirun a private session directory. Local.
 
-    The folder stays for the next start. On other nodes Open MPI's daemon makes that of this name.
+    The result is empty for other launchers, and if the site has configured a location. The
+    directory is reused by later launches. On other nodes Open MPI's daemon creates one of the same
+    name.
     """
-    found = next((shutil.which(word) for word in launcher if Path(word).name in _MPIRUN), None)
-    if found is None:
+    mpirun = next(
+        (shutil.which(argument) for argument in launcher if Path(argument).name in _MPIRUN), None
+    )
+    if mpirun is None:
         return {}
-    files = configuration_files(environ, Path(found))
+    files = configuration_files(environ, Path(mpirun))
     try:
         texts = [*environ, *launcher, *(file.read_text(errors="replace") for file in files)]
         if any(re.search(r"^[^#\n]*(tmpdir_base|--tmpdir)", text, re.MULTILINE) for text in texts):
             return {}
-        place = private_folder(Path(tempfile.gettempdir()), f"hpctrain-mpi-{os.geteuid()}")
-    except OSError:  # no room: mpirun says so itself
+        session_dir = private_folder(Path(tempfile.gettempdir()), f"hpctrain-mpi-{os.geteuid()}")
+    except OSError:  # the folder cannot be created: mpirun reports that itself
         return {}
-    return dict.fromkeys(_PLACES, str(place))
+    return dict.fromkeys(_PLACES, str(session_dir))

@@ -1,14 +1,14 @@
-"""Job scripts for PBS Pro and OpenPBS.
+"""Generates job scripts for PBS Pro and OpenPBS.
 
-Why a script looks as it does (measured on OpenPBS 23.06):
+The design follows from behaviour measured on OpenPBS 23.06:
 
-- No signals: `qsig -s USR1` kills the login shell around the script and with it the job. The ranks
-  know the deadline (--walltime), and a person uses `hpctrain stop`.
-- A user may not requeue a job. After exit 75 the script submits its continuation, which waits for
-  the end of this job with afternotok; so none is left over when a run completes.
-- qdel, qrerun and a preemption send SIGTERM to every process of the job on its first node, and
-  SIGKILL after the queue's kill_delay (10 s). The ranks save in between if mpirun stays alive.
-- No comments among the directives; a job starts in $HOME, with a bare environment.
+- No warning signal: `qsig -s USR1` kills the login shell around the script and with it the job. So
+  the ranks are given the deadline (--walltime), and a user stops a run with `hpctrain stop`.
+- A user may not requeue a job. After exit 75 the script submits a follow-up job, which depends on
+  this one with afternotok, so none is left over when a run completes.
+- qdel, qrerun and preemption send SIGTERM to every process on the job's first node, and SIGKILL
+  after the queue's kill_delay (10 s). The ranks checkpoint in between if mpirun stays alive.
+- Directives cannot have comments between them. A job starts in $HOME, with a bare environment.
 """
 
 from __future__ import annotations
@@ -16,72 +16,66 @@ from __future__ import annotations
 from hpctrain.errors import UsageError
 from hpctrain.launch.job_script import Parts, assemble
 from hpctrain.launch.job_spec import Job
-from hpctrain.launch.launcher_args import MPIRUN, flags, forward_by_open_mpi
-from hpctrain.launch.mpirun_session_dir import script_lines
+from hpctrain.launch.launcher_args import flags, render_mpirun_command
 from hpctrain.launch.site_profile import Site
 from hpctrain.units import clock_text
 
 _ON_SIGTERM = """
-at_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
+at_time_limit() { [ "$SECONDS" -ge "$((limit_s - 5))" ]; }
 on_term() { # qdel, a preemption, or the time limit
-    told=yes
-    # Ranks that have not saved by the limit get 3 s: the next job must be submitted before SIGKILL.
-    if at_limit; then (sleep 3 && kill -KILL "$launcher") &>/dev/null & fi
+    cancelled=yes
+    # At the limit the ranks get 3 s to checkpoint: the next job must be submitted before SIGKILL.
+    if at_time_limit; then (sleep 3 && kill -KILL "$launcher_pid") &>/dev/null & fi
 }
 trap on_term TERM
 """
 
 
 def render(job: Job, site: Site) -> str:
-    """The job script. Local, pure.
+    """Generate the PBS batch script for a job. Local, pure.
 
     Raises:
-        UsageError: the job asks for what PBS has no word for.
+        UsageError: The job uses an option that PBS does not support.
     """
-    kind = job.gpu_kind and f"--gpus-per-node {job.gpu_kind}:{job.gpus_per_node}"
-    if given := job.unknown_to("pbs") or kind:
+    gpu_type_option = job.gpu_kind and f"--gpus-per-node {job.gpu_kind}:{job.gpus_per_node}"
+    if unsupported := job.unknown_to("pbs") or gpu_type_option:
         raise UsageError(
-            f"{given}: PBS has no such request. Sites use --queue, or a resource that the profile "
-            "names in `chunk`"
+            f"{unsupported}: PBS has no such request. Sites use --queue, or a resource that "
+            "the profile names in `chunk`"
         )
     if job.outlives_nodes:
-        raise UsageError("--spare and --at-least: only SLURM lets a job go on without a lost node")
-    return assemble(
-        job,
-        site,
-        Parts(
-            submit="qsub",
-            directives=[f"#PBS {text}" for text in _directives(job, site)],
-            index="PBS_ARRAY_INDEX",
-            numbers=(f"cpus_per_rank={job.cpus_per_rank}",),
-            start=(
-                *_ON_SIGTERM.strip().splitlines(),
-                'cd "$PBS_O_WORKDIR" || exit 73',
-            ),
-            begin=('job="$PBS_JOBID"', "attempt=${HPCTRAIN_ATTEMPT:-1}", "unset HPCTRAIN_ATTEMPT"),
-            job_id='"$PBS_JOBID"',
-            nodes='$(sort -u "$PBS_NODEFILE" | wc -l)',
-            threads='"$cpus_per_rank"',
-            launch=[
-                'nodes=$(sort -u "$PBS_NODEFILE" | wc -l)',
-                "ranks=$((nodes * ranks_per_node))",
-                *(_pals(job, site) if site.launcher == "mpiexec" else _mpirun(job, site)),
-            ],
-            walltime=('train+=(--walltime="$((limit_s - SECONDS))")',),
-            look="qstat",
-            at_limit=(
-                "# At the time limit the run goes on, saved in time or not: only people end it.",
-                "! at_limit || told=",
-            ),
-            unless_asked="",
-            again=(),
-            requeue=(),
-            chain=_chain(job),
+        raise UsageError("--spare and --min-nodes: only SLURM lets a job survive a node failure")
+    snippets = Parts(
+        submit="qsub",
+        directives=[f"#PBS {text}" for text in _directives(job, site)],
+        index="PBS_ARRAY_INDEX",
+        numbers=(f"cpus_per_rank={job.cpus_per_rank}",),
+        start=(*_ON_SIGTERM.strip().splitlines(), 'cd "$PBS_O_WORKDIR" || exit 73'),
+        begin=('job="$PBS_JOBID"', "attempt=${HPCTRAIN_ATTEMPT:-1}", "unset HPCTRAIN_ATTEMPT"),
+        job_id='"$PBS_JOBID"',
+        nodes='$(sort -u "$PBS_NODEFILE" | wc -l)',
+        threads='"$cpus_per_rank"',
+        launch=[
+            'nodes=$(sort -u "$PBS_NODEFILE" | wc -l)',
+            "ranks=$((nodes * ranks_per_node))",
+            *(_pals(job, site) if site.launcher == "mpiexec" else _mpirun(job, site)),
+        ],
+        walltime=('train+=(--walltime="$((limit_s - SECONDS))")',),
+        look="qstat",
+        at_limit=(
+            "# SIGTERM at the time limit is no cancellation: resubmit even without a checkpoint.",
+            "! at_time_limit || cancelled=",
         ),
+        unless_asked="",
+        again=(),
+        requeue=(),
+        chain=_chain(job),
     )
+    return assemble(job, site, snippets)
 
 
 def _directives(job: Job, site: Site) -> list[str]:
+    """Return the options for the script's #PBS lines."""
     chunk = [
         f"{job.nodes}:ncpus={job.ranks_per_node * job.cpus_per_rank}",
         f"mpiprocs={job.ranks_per_node}",
@@ -89,7 +83,7 @@ def _directives(job: Job, site: Site) -> list[str]:
         *([f"mem={_memory(job.memory)}"] if job.memory else ()),
         *site.chunk,
     ]
-    found = [
+    options = [
         f"-N {job.name}",
         f"-o {job.folder}/",
         "-j oe",
@@ -100,65 +94,47 @@ def _directives(job: Job, site: Site) -> list[str]:
         f"-l walltime={clock_text(job.limit_s)}",
     ]
     if job.array:
-        found.append(f"-J {job.tasks}")
+        options.append(f"-J {job.tasks}")
     if job.queue:
-        found.append(f"-q {job.queue}")
+        options.append(f"-q {job.queue}")
     if job.account:
-        found.append(f"-A {job.account}")
-    return [*found, *site.directives, *job.directives]
+        options.append(f"-A {job.account}")
+    return [*options, *site.directives, *job.directives]
 
 
 def _memory(text: str) -> str:
-    """SLURM's way to write memory in that of PBS."""
+    """Convert a memory size from SLURM's notation (64G) to that of PBS (64gb)."""
     if text == "0":
-        raise UsageError(
-            "--mem 0: PBS has no word for all memory; --exclusive asks for whole nodes"
-        )
+        raise UsageError("--mem 0: PBS cannot request all memory; --exclusive requests whole nodes")
     return f"{text.lower()}b"
 
 
 def _chain(job: Job) -> list[str]:
-    following = 'next="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$PBS_JOBID"'
+    """Return lines that submit the follow-up job which resumes the run."""
+    set_next_env = 'next_env="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$PBS_JOBID"'
     if job.array:
         return [
-            following,
-            "# An array of this task alone: PBS knows ranges only, and no dependency on one task.",
-            'insist qsub -J "$PBS_ARRAY_INDEX-$((PBS_ARRAY_INDEX + 1)):2" -v "$next" "$script"',
+            set_next_env,
+            "# Resubmit only this task: PBS needs a range, and has no dependency on a single task.",
+            'retry qsub -J "$PBS_ARRAY_INDEX-$((PBS_ARRAY_INDEX + 1)):2" -v "$next_env" "$script"',
         ]
-    return [following, 'insist qsub -W depend=afternotok:"$PBS_JOBID" -v "$next" "$script"']
+    return [set_next_env, 'retry qsub -W depend=afternotok:"$PBS_JOBID" -v "$next_env" "$script"']
 
 
 def _pals(job: Job, site: Site) -> list[str]:
+    """Return lines that fill the bash array `launch` with the mpiexec of Cray PALS."""
     default = '--ppn "$ranks_per_node" --depth "$cpus_per_rank" --cpu-bind depth'
-    return [
-        'launch=(mpiexec -n "$ranks")',
-        *flags(job, site, default),
-    ]
+    return ['launch=(mpiexec -n "$ranks")', *flags(job, site, default)]
 
 
 def _mpirun(job: Job, site: Site) -> list[str]:
-    open_mpi = site.mpi == "openmpi"
-    default = (
-        '--map-by "ppr:$ranks_per_node:node" --bind-to none'
-        if open_mpi
-        else '-ppn "$ranks_per_node"'
-    )
-    slots, flag = (" slots=", "--hostfile") if open_mpi else (":", "-f")
-    by_file = [
+    """Return the mpirun lines for PBS, with a host file from $PBS_NODEFILE if the site needs it."""
+    is_open_mpi = site.mpi == "openmpi"
+    slots, flag = (" slots=", "--hostfile") if is_open_mpi else (":", "-f")
+    hostfile_lines = [
         "hostfile=$(mktemp) || exit 73",
         f'sort -u "$PBS_NODEFILE" | sed "s/\\$/{slots}$ranks_per_node/" >"$hostfile"',
         f'launch+=({flag} "$hostfile")',
     ]
-    return [
-        *MPIRUN,
-        *(by_file if site.hosts == "nodefile" else ()),
-        *flags(job, site, default),
-        *(_open_mpi(job, site) if open_mpi else ()),
-    ]
-
-
-def _open_mpi(job: Job, site: Site) -> list[str]:
-    return [
-        *forward_by_open_mpi(job, site, ("PBS_JOBID",)),
-        *script_lines(job, remote_shell=True),
-    ]
+    host_lines = hostfile_lines if site.hosts == "nodefile" else []
+    return render_mpirun_command(job, site, ("PBS_JOBID",), host_lines, remote_shell=True)

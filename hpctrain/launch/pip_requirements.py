@@ -44,14 +44,14 @@ def requirement_arguments(file: Path, binds: Sequence[str]) -> list[str]:
     arguments = [f"requirements={file.absolute()}"]
     for number, text in enumerate(_read_text(file).splitlines(), 1):
         line = re.sub(r"(^|\s)#.*", "", text).strip()
-        place = f"{file}, line {number}: `{line}`"
+        location = f"{file}, line {number}: `{line}`"
         name = _NAME.match(line)
         if name and (reason := _IN_THE_IMAGE.get(name[1].lower())):
-            raise UsageError(f"{place}: remove this line, because {reason}.")
+            raise UsageError(f"{location}: remove this line, because {reason}.")
         path = _local_path(line)
         if path and not any(PurePosixPath(path).is_relative_to(folder) for folder in visible):
             raise UsageError(
-                f"{place}: the build cannot see {path}. Name the packages in this file, or show "
+                f"{location}: the build cannot see {path}. Name the packages in this file, or show "
                 "the folder to the build (--bind FOLDER:/mnt) and write a path below /mnt."
             )
         if version := _TORCH_VERSION.match(line):

@@ -1,4 +1,4 @@
-"""`hpctrain.submit`: a job from Python, on a login node, and how it stands. No MPI."""
+"""`hpctrain.submit`: submits a batch job from Python on a login node and monitors it. No MPI."""
 
 from __future__ import annotations
 
@@ -16,87 +16,87 @@ from hpctrain.errors import BackendError, UsageError
 from hpctrain.launch import job_monitor
 from hpctrain.launch import submit as launch
 from hpctrain.launch.job_request import job_for
-from hpctrain.launch.submit_options import JobOptions, Request, request, rows
+from hpctrain.launch.submit_options import JobOptions, Request, request, resolve_aliases, rows
 from hpctrain.runs import status_text
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.runs.status import Status, read_status
 
 JobState = Literal["waiting", "running", "complete", "stopped", "failed"]
 _PATIENCE_S = 300.0
-"""For so long a scheduler may be too busy to answer."""
+"""Time for which `wait` tolerates a scheduler that is too busy to respond."""
 _NO_LOGS = (".sh", ".toml", ".failures")
-"""What else lies in a job's folder."""
+"""Suffixes of the files in a job's folder that are not logs."""
 
 
 @dataclass(frozen=True)
 class Submitted:
-    """A submitted job and the run that it trains; also those that continue it."""
+    """Handle of a submitted batch job, its follow-up jobs, and the run that they train."""
 
     id: str
-    """The scheduler's."""
+    """The job id that the scheduler assigned."""
     script: Path
     folder: Path
     """The run folder."""
     name: str
     scheduler: str
     _before: Status | None = field(default=None, repr=False)
-    """What status.json said then, of an earlier job."""
+    """Contents of status.json at submission, which belong to an earlier job."""
     cluster: str = ""
-    """Where a site has several SLURM clusters: which took it."""
+    """The cluster that accepted the job, at a site with several SLURM clusters."""
 
     @property
     def state(self) -> JobState:
-        """Where the run stands, asked anew each time; "failed" where it ended without a result.
+        """The job's current state, queried on every access; "failed" if it ended without a result.
 
         Raises:
             BackendError: the scheduler does not answer.
         """
-        # By the job's name, which those that continue it share; first, as it may end meanwhile.
-        queued = SCHEDULERS[self.scheduler].state(self.name, self.cluster)
-        found = read_status(self.folder)
-        new = found if found != self._before else None
-        if new and new.state == "complete":
+        # Query by name, which follow-up jobs share. Query first: the job may end in between.
+        queue_state = SCHEDULERS[self.scheduler].state(self.name, self.cluster)
+        status = read_status(self.folder)
+        new_status = status if status != self._before else None
+        if new_status and new_status.state == "complete":
             return "complete"
-        if queued:
-            return queued
-        return "stopped" if new and new.state == "stopped" else "failed"
+        if queue_state:
+            return queue_state
+        return "stopped" if new_status and new_status.state == "stopped" else "failed"
 
     def wait(self, every_s: float = 10.0) -> JobState:
-        """Return when neither the job nor one that continues it is in the queue any more.
+        """Block until the job and its follow-up jobs have left the queue; return the state.
 
         Raises:
             BackendError: the scheduler has not answered for 5 minutes.
         """
-        silent_s = 0.0
+        unresponsive_s = 0.0
         while True:
             try:
                 if (state := self.state) not in ("waiting", "running"):
                     return state
-                silent_s = 0.0
+                unresponsive_s = 0.0
             except BackendError:
-                if silent_s >= _PATIENCE_S:
+                if unresponsive_s >= _PATIENCE_S:
                     raise
-                silent_s += every_s
+                unresponsive_s += every_s
             time.sleep(every_s)
 
     @property
     def results(self) -> dict[str, float]:
-        """`loss`, and `accuracy` or `rmse`, of the last evaluation; {} before it."""
+        """The last validation metrics: `loss`, and `accuracy` or `rmse`; {} before the first."""
         return status_text.evaluated(self.folder)
 
     @property
     def log(self) -> str:
-        """What the newest of its jobs has printed."""
+        """The output of the run's most recent batch job."""
         files = (path for path in self.script.parent.iterdir() if path.is_file())
         logs = [path for path in files if path.suffix not in _NO_LOGS and path.name[0] != "."]
         newest = max(logs, key=lambda path: path.stat().st_mtime, default=None)
         return newest.read_text(errors="replace") if newest else ""
 
     def stop(self) -> None:
-        """Have the run save and end for good, as `hpctrain stop`.
+        """Make the run write a checkpoint and exit without being requeued, like `hpctrain stop`.
 
         Raises:
-            UsageError: it neither runs nor waits.
+            UsageError: The job is neither running nor pending.
         """
         job_monitor.stop(self.folder)
 
@@ -107,78 +107,77 @@ def submit(
     command: Sequence[str] = (),
     **options: Any,
 ) -> Submitted:
-    """Submit a run as `hpctrain submit` does; call it on a login node, in one process.
+    """Submit a training run to SLURM or PBS, like `hpctrain submit`.
+
+    Call it on a login node, from a single process. It warns if the data are missing, if the
+    configuration does not match the resources, and if a job of the same name is already in the
+    queue, as happens when a notebook cell is run twice.
 
     Args:
-        config: A TOML file, a dictionary of tables, or None for the built-in run.
-        command: A program of your own in its place, as ["python", "train.py"].
-        options: Those of the command line, with _ for -: scheduler="slurm", nodes=4, time="4h",
-            gpus_per_node=4, set=["lr.base=0.1"], exclusive=True.
-
-    Warns where the data are missing, where the configuration does not fit the resources, and where
-    a job of the same name is in the queue, as when a notebook's cell runs again.
+        config: A TOML file, a dictionary of configuration sections, or None for the built-in run.
+        command: A training script to run instead of a configuration, as ["python", "train.py"].
+        options: The command-line options, with _ for -: scheduler="slurm", nodes=4, time="4h",
+            gpus_per_node=4, set=["lr.base=0.1"], exclusive=True. `at_least` is an alias of
+            `min_nodes`.
 
     Raises:
-        HpctrainError: as the command line's messages; `error.exit_code` is its exit code.
+        HpctrainError: With the command line's message; `error.exit_code` is its exit code.
     """
-    options = _checked(options)
+    options = _checked(resolve_aliases(options))
     if isinstance(command, str):
         raise UsageError(f"submit(command={command!r}): a list of words: {command.split()}")
     if isinstance(config, Mapping):
         config = _kept(config, options)
-    words = [f"--{name.replace('_', '-')}={text}" for name, text in _typed(options)]
-    wanted = request(
+    flags = [
+        f"--{name.replace('_', '-')}={item}"
+        for name, value in options.items()
+        for item in (value if isinstance(value, (list, tuple)) else [value])
+    ]
+    submit_request = request(
         options,
         config=None if config is None else Path(config),
         program=tuple(command),
-        command=("hpctrain", "submit", *([str(config)] if config else []), *words)
+        command=("hpctrain", "submit", *([str(config)] if config else []), *flags)
         + (("--", *command) if command else ()),
     )
-    site, job = job_for(wanted)
+    site, job = job_for(submit_request)
     if job.container:
         launch.check_image(job, site)
     script = launch.keep_job(job, site)
     folder = Path(job.out)
-    before = read_status(folder)
+    old_status = read_status(folder)
     for text in filter(None, (*job.warnings, launch.same_name(job, site))):
         warnings.warn(text, stacklevel=2)
     job_id, cluster = SCHEDULERS[site.scheduler].submit(script)
-    return Submitted(job_id, script, folder, job.name, site.scheduler, before, cluster)
+    return Submitted(job_id, script, folder, job.name, site.scheduler, old_status, cluster)
 
 
 def _checked(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that are given, as the command line would read them."""
-    known = {row.name: row.kind for row in rows(Request, JobOptions)}
-    if wrong := [name for name in options if name not in known]:
-        raise UsageError(f"submit({wrong[0]}=...): there are {', '.join(known)}")
+    """Check the keyword arguments of `submit`, drop the None values, and convert types."""
+    option_types = {spec.name: spec.kind for spec in rows(Request, JobOptions)}
+    if unknown := [name for name in options if name not in option_types]:
+        raise UsageError(f"submit({unknown[0]}=...): there are {', '.join(option_types)}")
     if options.get("seeds") or options.get("grid"):
         raise UsageError(
             'submit(seeds=..., grid=...): call it once per run, with set=["seed=1"] and a name'
         )
-    found = {name: value for name, value in options.items() if value is not None}
-    for name, value in found.items():
-        kind = known[name]
+    validated = {name: value for name, value in options.items() if value is not None}
+    for name, value in validated.items():
+        kind = option_types[name]
         if kind == Sequence[str] and isinstance(value, str):
             raise UsageError(f"submit({name}={value!r}): a list of texts, such as [{value!r}]")
         if kind is int and not isinstance(value, int):
             raise UsageError(f"submit({name}={value!r}): a whole number")
         if kind in (str, Path):
-            found[name] = kind(value)
-    return found
-
-
-def _typed(options: Mapping[str, Any]) -> list[tuple[str, object]]:
-    found: list[tuple[str, object]] = []
-    for name, value in options.items():
-        found += [(name, one) for one in (value if isinstance(value, (list, tuple)) else [value])]
-    return found
+            validated[name] = kind(value)
+    return validated
 
 
 def _kept(config: Mapping[str, Any], options: Mapping[str, Any]) -> Path:
-    """A file with these tables beside the job's script."""
+    """Write a configuration dictionary as a TOML file into the job's folder; return its path."""
     run = from_mapping(config).run
-    given = run.name if "name" in config else None
-    name = options.get("name") or (options["out"].name if "out" in options else given)
+    config_name = run.name if "name" in config else None
+    name = options.get("name") or (options["out"].name if "out" in options else config_name)
     if name is None:
         raise UsageError('submit({...}): a run folder is one run: give it a name="..."')
     text = to_toml(run)

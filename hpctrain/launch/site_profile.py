@@ -1,7 +1,7 @@
-"""Site profiles: what a job script has to know about one cluster, as TOML.
+"""Site profiles: TOML files that describe a cluster's scheduler, launcher, modules and defaults.
 
-A profile is looked for by name in $HPCTRAIN_SITES, in ~/.config/hpctrain/sites, and among those
-that come with hpctrain (jobs/sites in the repository); the first one found is taken.
+A profile is looked up by name in $HPCTRAIN_SITES, in ~/.config/hpctrain/sites, and among those
+that ship with hpctrain (jobs/sites in the repository). The first match is used.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from hpctrain.config.error_messages import explain_all, nearest
 from hpctrain.config.toml_read import parse, text_of
 from hpctrain.config_base import Table
 from hpctrain.errors import ConfigError
-from hpctrain.launch.submit_options import JobOptions
+from hpctrain.launch.submit_options import JobOptions, resolve_aliases
 
 VARIABLE = r"^[A-Za-z_][A-Za-z0-9_]*$"
 """Names of environment variables that every shell can set."""
@@ -29,12 +29,12 @@ _SHIPPED = Path(__file__).resolve().parent / "sites"
 
 
 def one_line(text: str) -> str:
-    """The text, if it fits into one line of a script. Local.
+    """Return the text unchanged if it has no line break or other control character. Local.
 
     Raises:
         ValueError: it holds a line break or another control character.
     """
-    if any(unicodedata.category(one) in _NOT_IN_A_LINE for one in text):
+    if any(unicodedata.category(character) in _NOT_IN_A_LINE for character in text):
         raise ValueError("must be one line without control characters")
     return text
 
@@ -43,37 +43,39 @@ Line = Annotated[str, AfterValidator(one_line)]
 Word = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.,:=/@+-]*$")]
 Variable = Annotated[str, StringConstraints(pattern=VARIABLE)]
 GPU_KIND = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
-"""What SLURM calls a kind of GPU: a100, nvidia_h100_80gb."""
+"""Pattern of a SLURM GPU type, such as a100 or nvidia_h100_80gb."""
 
 
 class Site(Table, JobOptions):
-    """One cluster, and what holds there where an option is not given. `scheduler` is needed."""
+    """A site profile: how to launch jobs on one cluster, and its defaults for the submit options.
+
+    Only `scheduler` is required.
+    """
 
     title: Line = ""
-    """What the profile is for; goes into the script's header."""
+    """Description of the profile, for the script's header comment."""
     scheduler: Literal["slurm", "pbs"]
     launcher: Literal["srun", "mpirun", "mpiexec"] = "mpirun"
     """srun: SLURM's; mpirun: that of the MPI library; mpiexec: Cray PALS under PBS."""
     mpi: Literal["openmpi", "mpich"] = "openmpi"
     """Family of the launcher and of the MPI library: libmpi.so.40 or libmpi.so.12."""
     srun_mpi: Word = "pmix"
-    """Value of `srun --mpi`; "" for the site's default. `srun --mpi=list` shows what there is."""
+    """Value of `srun --mpi`; "" for the site's default. `srun --mpi=list` shows the choices."""
     placement: list[Line] | None = None
     """Flags that place and bind the ranks, instead of the default ones of mpirun or mpiexec;
     {nodes}, {ranks}, {ranks_per_node} and {cpus_per_rank} are filled in."""
     launcher_flags: list[Line] = []
-    """More flags of the launcher, as they are."""
+    """Extra launcher flags, passed on unchanged."""
     hosts: Literal["nodefile", "scheduler"] = "nodefile"
-    """How mpirun under PBS learns the nodes: from a list made of $PBS_NODEFILE, or from PBS itself
-    (an mpirun built with its tm interface)."""
+    """Source of mpirun's host list under PBS: $PBS_NODEFILE, or PBS itself (tm interface)."""
     agent: Line = ""
-    """Program with which Open MPI's mpirun reaches the nodes, e.g. "ssh"; "": as mpirun does."""
+    """Remote shell with which Open MPI's mpirun reaches the nodes, e.g. "ssh"; "": its default."""
     gpu_request: Literal["gpus-per-node", "gres"] = "gpus-per-node"
     """SLURM: --gpus-per-node=N, or the older --gres=gpu:N."""
     gpu_kind: Annotated[str, StringConstraints(pattern=f"^({GPU_KIND})?$")] = ""
-    """SLURM: the kind of GPU, where jobs must name it and the command line gives a number alone."""
+    """SLURM: the GPU type to request if --gpus-per-node gives only a count."""
     memory: Word = ""
-    """--mem, where the command line gives none: memory of a node, such as "64G"; "0": all of it."""
+    """Default of --mem: memory per node, such as "64G"; "0": all of it."""
     chunk: list[Word] = []
     """PBS: more resources of each node in `select`, e.g. "system=polaris"."""
     place: Word = "scatter"
@@ -81,32 +83,35 @@ class Site(Table, JobOptions):
     direct_output: bool = True
     """PBS: -k doe, so that the log can be read while the job runs."""
     modules: list[Line] = []
-    """Loaded with `module load`, in this order."""
+    """Environment modules to load with `module load`, in this order."""
     setup: list[Line] = []
-    """Shell lines after the modules, as they are; they put hpctrain on PATH."""
+    """Shell lines to run after loading the modules; they must put hpctrain on PATH."""
     environment: dict[Variable, Line] = {}
-    """Variables for all ranks, e.g. of the fabric. Quoted: nothing in a value is expanded."""
+    """Environment variables for all ranks, e.g. fabric settings. Values are not expanded."""
     directives: list[Line] = []
-    """More directives, without #SBATCH or #PBS, as they are."""
+    """Extra scheduler directives, without #SBATCH or #PBS, passed on unchanged."""
     container: Literal["apptainer", "singularity"] = "apptainer"
     sharens: bool = True
-    """Apptainer: one user namespace for the ranks of a node, where a job finds that it works."""
+    """Apptainer: share one user namespace among a node's ranks, if a probe shows that it works."""
     preemptible: bool | None = None
-    """Whether jobs may be preempted, so that a container runs from an unpacked copy of its image.
-    By default a SLURM job asks its partition, and a PBS job assumes that it is not."""
+    """True if jobs can be preempted, so that a container runs from an unpacked copy of its image.
+
+    By default a SLURM job queries its partition, and a PBS job assumes that it is not preemptible.
+    """
     container_setup: list[Line] = []
-    """Shell lines after `setup`, with --container only: what has the host's MPI found inside."""
+    """Shell lines to run after `setup` with --container, e.g. to expose the host's MPI inside."""
     binds: list[Line] = []
-    """Folders to show inside a container, each SRC[:DST[:OPTS]]."""
+    """Folders to bind-mount into a container, each SRC[:DST[:OPTS]]."""
     container_flags: list[Line] = []
-    """More flags of `apptainer exec`, as they are."""
+    """Extra flags of `apptainer exec`, passed on unchanged."""
 
     @model_validator(mode="after")
     def _combinations(self) -> Site:
-        home = {"srun": "slurm", "mpiexec": "pbs"}.get(self.launcher, self.scheduler)
-        if home != self.scheduler:
+        """Check that the launcher is compatible with the scheduler and the MPI family."""
+        required_scheduler = {"srun": "slurm", "mpiexec": "pbs"}.get(self.launcher, self.scheduler)
+        if required_scheduler != self.scheduler:
             raise ValueError(
-                f'launcher = "{self.launcher}" belongs to scheduler = "{home}"; '
+                f'launcher = "{self.launcher}" belongs to scheduler = "{required_scheduler}"; '
                 f'with "{self.scheduler}" use "mpirun"'
             )
         if self.launcher == "mpiexec" and self.mpi != "mpich":
@@ -115,7 +120,7 @@ class Site(Table, JobOptions):
 
 
 def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) -> Site:
-    """Read a profile. Local.
+    """Load and validate a site profile, given by its name or its path. Local.
 
     Args:
         name_or_path: A name, or the path of a file that ends with .toml.
@@ -126,28 +131,28 @@ def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) ->
     """
     if name_or_path.lower().endswith(".toml"):
         return _read(Path(name_or_path))
-    known = known_sites(environment)
-    if name_or_path not in known:
+    paths = known_sites(environment)
+    if name_or_path not in paths:
         raise ConfigError(
-            f"--site {name_or_path}: no such profile{nearest(name_or_path, sorted(known))}. Give "
+            f"--site {name_or_path}: no such profile{nearest(name_or_path, sorted(paths))}. Give "
             "one of these, the path of a .toml file, or put NAME.toml into $HPCTRAIN_SITES or "
             "~/.config/hpctrain/sites"
         )
-    return _read(known[name_or_path])
+    return _read(paths[name_or_path])
 
 
 def known_sites(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
-    """Name -> file of all profiles that can be named. Local."""
-    found: dict[str, Path] = {}
+    """Return the file of every site profile on the search path, by profile name. Local."""
+    profiles: dict[str, Path] = {}
     for folder in _folders(environment):
         for path in sorted(folder.glob("*.toml")) if folder.is_dir() else ():
-            found.setdefault(path.stem, path)
-    return found
+            profiles.setdefault(path.stem, path)
+    return profiles
 
 
 def _folders(environment: Mapping[str, str]) -> Iterator[Path]:
-    if given := environment.get("HPCTRAIN_SITES"):
-        yield Path(given)
+    if sites_dir := environment.get("HPCTRAIN_SITES"):
+        yield Path(sites_dir)
     if home := environment.get("HOME"):
         yield Path(home) / ".config" / "hpctrain" / "sites"
     yield _SHIPPED
@@ -155,7 +160,7 @@ def _folders(environment: Mapping[str, str]) -> Iterator[Path]:
 
 def _read(path: Path) -> Site:
     try:
-        tree = parse(text_of(path), str(path))
+        tree = resolve_aliases(parse(text_of(path), str(path)))
     except FileNotFoundError:
         raise ConfigError(f"{path}: no such file") from None
     try:

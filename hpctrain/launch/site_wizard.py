@@ -1,6 +1,6 @@
-"""A site profile from what a login node says of its scheduler and its MPI. No torch, no MPI.
+"""Implements `hpctrain site new`: drafts a site profile from a login node's scheduler and MPI.
 
-A job of one minute that says what a site gives its ranks: `hpctrain site new --try`.
+With --try it tests the profile with a one-minute `hpctrain doctor` job. No torch, no MPI.
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ from hpctrain.runs.schedulers.commands import call
 from hpctrain.runs.schedulers.registry import SCHEDULERS, here
 
 _RANKS_PER_NODE = 2
-"""Without GPUs: so that ranks also meet inside a node."""
+"""Ranks per node of a test job without GPUs: two, to test intra-node communication as well."""
 
 
-def submit_trial(profile: Path, wanted: Request) -> Submitted:
-    """Submit `hpctrain doctor` as a run would be. Local.
+def submit_trial(profile: Path, resources: Request) -> Submitted:
+    """Submit a one-minute `hpctrain doctor` job to test a site profile. Local.
 
     Args:
-        profile: The site's.
-        wanted: Nodes, GPUs, queue, account.
+        profile: Path of the site profile.
+        resources: The nodes, GPUs, queue and account to request.
 
     Raises:
-        UsageError, ConfigError: an option or the profile does not fit.
-        BackendError: the scheduler refuses; with its words.
+        UsageError, ConfigError: An option or the profile is invalid.
+        BackendError: The scheduler rejects the job; includes its message.
     """
-    alone = wanted.gpus_per_node == "0"
+    cpu_only = resources.gpus_per_node == "0"
     site, job = job_for(
         replace(
-            wanted,
+            resources,
             site=str(profile),
             program=(*this_program().words, "doctor", "--limit", "45s"),
             name=f"try-{profile.stem}"[:64],
-            ranks_per_node=_RANKS_PER_NODE if alone else None,
+            ranks_per_node=_RANKS_PER_NODE if cpu_only else None,
             time="1m",
             after_stop="exit",
         )
@@ -58,71 +58,74 @@ def submit_trial(profile: Path, wanted: Request) -> Submitted:
 
 
 def said_by(job: Submitted) -> str:
-    """What the job has printed; its log has its number in its name. Local."""
+    """Read the log files of one batch job, identified by the job number in their names. Local."""
     number = re.sub(r"\D.*", "", job.id)
     logs = [path for path in job.script.parent.iterdir() if path.suffix not in (".sh", ".toml")]
-    own = [path for path in logs if re.search(rf"\D{number}\b", path.name)]
-    return "\n".join(path.read_text(errors="replace") for path in own)
+    job_logs = [path for path in logs if re.search(rf"\D{number}\b", path.name)]
+    return "\n".join(path.read_text(errors="replace") for path in job_logs)
 
 
 def exit_code(log: str) -> int | None:
-    """That of the job, as its script wrote it last; None where it wrote none. Local, pure."""
-    found = re.findall(r"^job \S+: attempt 1 ended with (\d+)", log, re.MULTILINE)
-    return int(found[-1]) if found else None
+    """Return the exit code that the job script wrote into its log, or None if it wrote none.
+
+    Local.
+    """
+    codes = re.findall(r"^job \S+: attempt 1 ended with (\d+)", log, re.MULTILINE)
+    return int(codes[-1]) if codes else None
 
 
 def draft(name: str, environment: Mapping[str, str] = os.environ) -> str:
-    """The profile as TOML text, with queues, accounts and nodes as comments. Local.
+    """Return a site profile for this cluster as TOML, listing queues and accounts in comments.
+
+    Local.
 
     Args:
-        name: Of the site.
-        environment: Where the loaded modules are looked up.
+        name: Name of the site.
+        environment: The environment from which the loaded modules are read.
 
     Raises:
-        BackendError: no scheduler is here, or it does not answer.
+        BackendError: No scheduler is installed here, or it does not respond.
     """
     scheduler = here()
     if scheduler is None:
-        commands = (one.commands[-1] for one in SCHEDULERS.values())
+        commands = (known.commands[-1] for known in SCHEDULERS.values())
         raise BackendError(
             f"neither {' nor '.join(commands)} is on PATH: call this on a login node of the "
             "cluster, or copy one of the profiles that hpctrain site list shows"
         )
-    modules = [one for one in environment.get("LOADEDMODULES", "").split(":") if one]
-    family, intel = _library(modules)
-    word = next(word for word, one in SCHEDULERS.items() if one is scheduler)
-    keys: dict[str, object] = {"title": name, "scheduler": word}
-    if intel:  # srun starts it only with I_MPI_PMI_LIBRARY, whose place differs by site
+    modules = list(filter(None, environment.get("LOADEDMODULES", "").split(":")))
+    family, is_intel = _library(modules)
+    scheduler_name = next(
+        scheduler_name for scheduler_name, module in SCHEDULERS.items() if module is scheduler
+    )
+    keys: dict[str, object] = {"title": name, "scheduler": scheduler_name}
+    if is_intel:  # srun starts it only with I_MPI_PMI_LIBRARY, whose place differs by site
         keys |= {"launcher": "mpirun", "mpi": "mpich"}
     else:
         keys |= scheduler.launcher(family, environment)
-    more, told = scheduler.profile(environment)
-    keys |= more
+    scheduler_keys, comments = scheduler.profile(environment)
+    keys |= scheduler_keys
     if modules:
         keys["modules"] = modules
     lines = [
-        f"# Written by hpctrain site new on {date.today()}, from what this login node says.",
+        f"# Written by hpctrain site new on {date.today()}, from the settings of this login node.",
         "# Correct it and keep it; its keys are explained in docs/jobs.md.",
         *(f"{key} = {toml_value(value)}" for key, value in keys.items()),
     ]
     if family is None and keys.get("mpi") != "mpich":
-        lines.append(
-            "# No mpirun was on PATH, or it does not say whose it is: load the MPI module."
-        )
+        lines.append("# No mpirun was on PATH, or its MPI family is unknown: load the MPI module.")
     if not modules:
-        lines.append(
-            "# No module was loaded. Load those that your environment needs and call again."
-        )
-    if intel:
+        lines.append("# No module was loaded. Load those that you need and run the command again.")
+    if is_intel:
         lines += ["", "[environment]", 'MPI4PY_MPIABI = "mpich"  # Intel MPI is of this family']
-    return "\n".join([*lines, "", *(f"# {printable(row)}".rstrip() for row in told)]) + "\n"
+    return "\n".join([*lines, "", *(f"# {printable(row)}".rstrip() for row in comments)]) + "\n"
 
 
 def _library(modules: list[str]) -> tuple[Family | None, bool]:
-    """Family of the MPI that is loaded, as far as it says so, and whether it is Intel's."""
-    launcher = next((one for one in ("mpirun", "mpiexec") if shutil.which(one)), None)
+    """Return the loaded MPI library's family (None if unknown) and whether it is Intel MPI."""
+    launcher = next((name for name in ("mpirun", "mpiexec") if shutil.which(name)), None)
     family = family_of(launcher) if launcher else None
     if family is None and re.search("psmpi|parastationmpi", str(modules), re.IGNORECASE):
         family = "mpich"
-    said = "".join(call(launcher, "--version")[1:]) if launcher else ""
-    return family, "intel(r) mpi" in said.lower()
+    version_text = "".join(call(launcher, "--version")[1:]) if launcher else ""
+    return family, "intel(r) mpi" in version_text.lower()

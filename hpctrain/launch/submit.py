@@ -1,7 +1,7 @@
-"""Keeping a script for the scheduler. What is submitted is always a file that stays.
+"""Writes a job's script and configuration to its folder, and runs the checks before submission.
 
-Nothing that is there is ever overwritten: a script that differs from the newest one in the job's
-folder becomes the next number.
+The submitted script is always a file that stays on disk. No existing file is overwritten: a script
+that differs from the newest one in the job's folder gets the next number.
 """
 
 from __future__ import annotations
@@ -30,31 +30,36 @@ _RENDER: dict[str, Callable[[Job, Site], str]] = {
 
 
 def render(job: Job, site: Site) -> str:
-    """The job script for the site's scheduler. Local, pure.
+    """Generate the job script for the site's scheduler. Local, pure.
 
     Raises:
-        UsageError: the job asks for what this scheduler has no word for.
+        UsageError: The job uses an option that this scheduler does not support.
     """
     return _RENDER[site.scheduler](job, site)
 
 
 def kept_path(folder: str, name: str, number: int) -> str:
-    """Path of the file of that number in a job's folder: job.sh as job-001.sh. Local, pure."""
-    stem, _, ending = name.partition(".")
-    return f"{folder}/{stem}-{number:03}.{ending}"
+    """Return the path of a numbered version of a file, such as job-001.sh for job.sh.
+
+    Local, pure.
+    """
+    stem, _, suffix = name.partition(".")
+    return f"{folder}/{stem}-{number:03}.{suffix}"
 
 
 def keep(folder: str, name: str, text_for: Callable[[str], str], *, private: bool = False) -> Path:
-    """Write a numbered file, unless the newest one there is the same; its path. Local.
+    """Write the next numbered version of a file unless the newest is identical; return its path.
+
+    Local.
 
     Args:
-        folder: Of the job's own files; made if need be.
-        name: Without a number, such as job.sh.
-        text_for: Its text, given the path under which it is kept.
-        private: Nobody else may read it: it may hold passwords.
+        folder: The job's folder; created if necessary.
+        name: The file name without a number, such as job.sh.
+        text_for: Returns the file's text, given the path at which it will be stored.
+        private: Make the file readable only by its owner, because it may hold passwords.
 
     Raises:
-        WriteError: the folder cannot be written.
+        WriteError: The folder cannot be written.
     """
     try:
         Path(folder).mkdir(parents=True, exist_ok=True)
@@ -64,13 +69,13 @@ def keep(folder: str, name: str, text_for: Callable[[str], str], *, private: boo
         path = Path(kept_path(folder, name, newest))
         if newest and _text_of(path) == text_for(str(path)).encode():
             if private:
-                with suppress(PermissionError):  # a colleague's own
+                with suppress(PermissionError):  # owned by another user
                     path.chmod(OWNER_ONLY)
             return path
         path = Path(kept_path(folder, name, newest + 1))
         mode = OWNER_ONLY if private else 0o666
-        number = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        with open(number, "w", encoding="utf-8", newline="\n") as file:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        with open(descriptor, "w", encoding="utf-8", newline="\n") as file:
             file.write(text_for(str(path)))
         return path
     except OSError as error:
@@ -81,7 +86,7 @@ def keep(folder: str, name: str, text_for: Callable[[str], str], *, private: boo
 
 
 def _text_of(path: Path) -> bytes | None:
-    """None where it is a colleague's, who may have put passwords into it."""
+    """Return a file's contents, or None if it is another user's private file."""
     try:
         return path.read_bytes()
     except PermissionError:
@@ -89,7 +94,7 @@ def _text_of(path: Path) -> bytes | None:
 
 
 def keep_job(job: Job, site: Site) -> Path:
-    """Write a job's configuration, as it is now, and its script; the script's path. Local.
+    """Write a snapshot of the job's configuration and its script; return the script's path. Local.
 
     Raises:
         WriteError: the folder cannot be written.
@@ -98,15 +103,12 @@ def keep_job(job: Job, site: Site) -> Path:
         job = replace(job, config=str(keep(job.folder, "config.toml", lambda _: job.tables)))
     private = bool(job.environment or job.words)
     return keep(
-        job.folder,
-        "job.sh",
-        lambda path: render(replace(job, script=path), site),
-        private=private,
+        job.folder, "job.sh", lambda path: render(replace(job, script=path), site), private=private
     )
 
 
 def same_name(job: Job, site: Site) -> str | None:
-    """A remark where a job of this name is in the queue, as after submitting twice. Local."""
+    """Return a warning if a job of the same name is already in the queue, else nothing. Local."""
     scheduler = SCHEDULERS[site.scheduler]
     cluster = scheduler.cluster("\n".join([*site.directives, *job.directives]))
     queued = scheduler.queued(name=job.name, cluster=cluster)
@@ -117,44 +119,48 @@ def same_name(job: Job, site: Site) -> str | None:
 
 
 def budget_left(job: Job) -> str | None:
-    """What is left of the budget of the job's runs, as a remark; None where they have none. Local.
+    """Describe the used and remaining node-hour budget of a job's runs; None without a budget.
+
+    Local.
 
     Raises:
         NewerFormat: a newer hpctrain wrote in a run folder.
     """
     if not job.budgets:
         return None
-    whole_s = sum(map(node_seconds, job.budgets.values()))
+    budget_s = sum(map(node_seconds, job.budgets.values()))
     used_s = sum(used(Path(folder)) for folder in job.budgets)
-    left_s, nodes = max(whole_s - used_s, 0.0), job.nodes + job.spare
-    whose = f"{len(job.budgets)} runs" if len(job.budgets) > 1 else next(iter(job.budgets))
+    left_s, nodes = max(budget_s - used_s, 0.0), job.nodes + job.spare
+    subject = f"{len(job.budgets)} runs" if len(job.budgets) > 1 else next(iter(job.budgets))
     return (
-        f"{whose}: {node_hours_text(used_s)} are used and {node_hours_text(left_s)} left, "
+        f"{subject}: {node_hours_text(used_s)} are used and {node_hours_text(left_s)} left, "
         f"{time_text(left_s / nodes)} on {nodes} node{'s' if nodes > 1 else ''}"
     )
 
 
 def few_cores(job: Job) -> str | None:
-    """A remark where a rank has a GPU and only the one core that nobody asked to change. Local."""
+    """Return a warning if GPU ranks get only one CPU core each, the default, else None. Local."""
     if not job.gpus_per_node or job.cpus_per_rank > 1:
         return None
     return (
-        "each rank gets one core beside its GPU, which has to read the data too; "
+        "each rank gets one core for its GPU, and that core has to load the data too; "
         "--cpus-per-rank 8 asks for more"
     )
 
 
 def check_image(job: Job, site: Site) -> str | None:
-    """Refuse an image whose MPI is not the site's, where it can be looked at from here. Local.
+    """Check that the job's container image has the site's MPI family, if it is readable here.
+
+    Local.
 
     Returns:
-        A remark: the image does not say, or it could not be looked at. None if it fits.
+        A warning if the image has no MPI label or cannot be inspected from this node, else None.
 
     Raises:
-        BackendError: it holds the other family.
+        BackendError: The image has the other MPI family.
     """
     image = Path(job.container)
     if not image.exists() or not shutil.which(site.container):
-        why = f"no {site.container} here" if image.exists() else "no such file here"
-        return f"{job.container} is not checked: {why}. hpctrain checks its MPI when it starts."
+        reason = f"no {site.container} here" if image.exists() else "no such file here"
+        return f"{job.container} is not checked: {reason}. hpctrain checks its MPI when it starts."
     return check_family(image, site.mpi, site.container)

@@ -1,8 +1,8 @@
-"""The options of `hpctrain submit`, once: a field more is an option more.
+"""Declares the options of `hpctrain submit` once, as annotated dataclass fields.
 
-From these two tables come the command's options and the arguments of `hpctrain.submit`. The fields
-of `JobOptions` are also keys of a site's profile, which hold where nothing is given, and fields of
-`Job`, from which each scheduler that knows an option writes it into its script.
+The command's options and the arguments of `hpctrain.submit` are generated from `SubmitRequest` and
+`JobOptions`. The fields of `JobOptions` are also keys of a site profile, which supply defaults, and
+fields of `Job`, from which each scheduler that supports an option writes it into its script.
 """
 
 from __future__ import annotations
@@ -20,30 +20,33 @@ MAX_COUNT = 999_999
 """The limit for options that count nodes, ranks, cores, GPUs or attempts."""
 MAX_WORD = 128
 """The limit for the characters of a queue, an account, a QOS or a constraint."""
+ALIASES = {"at_least": "min_nodes"}
+"""Older names of options, which site profiles and `hpctrain.submit` still accept."""
 _NAMES = "letters, digits, and any of _ . , @ + / -"
+_NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*"
 
 
 @dataclass(frozen=True)
 class Option:
-    """What else there is to know of an option."""
+    """Help text, aliases and validation rules of a submit option, attached through `Annotated`."""
 
     help: str = ""
     metavar: str | None = None
     least: int | None = None
-    """Of a number."""
+    """The smallest allowed value of an integer option."""
     also: str = ""
-    """Other names on the command line, such as sbatch's; of a switch, the one that turns it off."""
+    """Other flags for the option, such as sbatch's; for a boolean, the flag that turns it off."""
     pattern: str = ""
-    """Of a text that becomes a directive: these know no quoting that one could rely on."""
+    """Regular expression for a value that goes into a directive, where quoting is unreliable."""
     allowed: str = ""
-    """The pattern in words."""
+    """Description of `pattern` for error messages."""
     only: str = ""
-    """The one scheduler that has it."""
+    """The only scheduler that supports the option; "": all."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobOptions:
-    """What a job gets, and how often it starts: as given, else by the site's profile."""
+    """Resources and restart limits of a batch job; a site profile can set their defaults."""
 
     nodes: Annotated[int, Option("Number of nodes.", also="-N", least=1)] = 1
     cpus_per_rank: Annotated[int, Option("CPU cores for each rank.", also="-c", least=1)] = 1
@@ -57,22 +60,10 @@ class JobOptions:
         ),
     ] = ""
     account: Annotated[
-        str,
-        Option(
-            "The account that is charged.",
-            also="-A",
-            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*",
-            allowed=_NAMES,
-        ),
+        str, Option("The account to charge.", also="-A", pattern=_NAME_PATTERN, allowed=_NAMES)
     ] = ""
     qos: Annotated[
-        str,
-        Option(
-            "Quality of service.",
-            pattern=r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*",
-            allowed=_NAMES,
-            only="slurm",
-        ),
+        str, Option("Quality of service.", pattern=_NAME_PATTERN, allowed=_NAMES, only="slurm")
     ] = ""
     constraint: Annotated[
         str,
@@ -84,125 +75,106 @@ class JobOptions:
             only="slurm",
         ),
     ] = ""
-    exclusive: Annotated[bool, Option("Request whole nodes, or share them.", also="--shared")] = (
-        False
-    )
+    exclusive: Annotated[bool, Option("Request whole or shared nodes.", also="--shared")] = False
     spare: Annotated[
-        int,
-        Option(
-            "SLURM: number of spare nodes. One replaces a failed node within a minute.", least=0
-        ),
+        int, Option("SLURM: spare nodes; one replaces a failed node within a minute.", least=0)
     ] = 0
-    at_least: Annotated[
+    min_nodes: Annotated[
         int,
-        Option("SLURM: after node failures, continue on as few as this many nodes.", least=0),
+        Option("SLURM: fewest nodes to continue on after failures.", also="--at-least", least=0),
     ] = 0
     at_once: Annotated[
-        int, Option("Number of runs of --seeds and --grid at a time; 0: all.", least=0)
+        int, Option("Limit on the array tasks that run at the same time; 0: none.", least=0)
     ] = 0
     max_attempts: Annotated[
         int, Option("Limit on the attempts of a run, the first included.", least=1)
     ] = 20
     max_failures: Annotated[
-        int,
-        Option("Limit on the retries after a lost rank or node without a new checkpoint.", least=0),
+        int, Option("Limit on retries after a lost rank or node without a new checkpoint.", least=0)
     ] = 2
 
     def check(self) -> None:
-        """Local.
+        """Check every option against its allowed range or pattern. Local.
 
         Raises:
-            UsageError: a value that is not allowed; names the option and what is.
+            UsageError: A value is invalid; names the option and the allowed values.
         """
-        for row in rows(JobOptions):
-            value, option = getattr(self, row.name), row.option
+        for spec in rows(JobOptions):
+            value, option = getattr(self, spec.name), spec.option
             if option.least is not None:
-                require_count(row.flag, value, option.least)
+                require_count(spec.flag, value, option.least)
             if not (value and option.pattern):
                 continue
             if len(value) > MAX_WORD or not re.fullmatch(option.pattern, value):
                 too_long = f"; at most {MAX_WORD} characters" if len(value) > MAX_WORD else ""
-                raise UsageError(f"{row.flag} {value!r}: {option.allowed}{too_long}")
+                raise UsageError(f"{spec.flag} {value!r}: {option.allowed}{too_long}")
 
     def unknown_to(self, scheduler: str) -> str | None:
-        """An option that is given and that only another scheduler has, as typed; else None."""
-        for row in rows(JobOptions):
-            value = getattr(self, row.name)
-            if value and row.option.only not in ("", scheduler):
-                return f"{row.flag} {value}"
+        """Return the first given option that this scheduler lacks, as typed, or None."""
+        for spec in rows(JobOptions):
+            value = getattr(self, spec.name)
+            if value and spec.option.only not in ("", scheduler):
+                return f"{spec.flag} {value}"
         return None
 
 
 @dataclass(frozen=True)
 class Request:
-    """What a person asks for, as typed."""
+    """The arguments of `hpctrain submit` as the user gave them, before any site defaults apply."""
 
     config: Path | None = None
-    """None: the built-in run."""
+    """The configuration file; None: the built-in run."""
     program: tuple[str, ...] = ()
-    """A program of one's own, in place of a configuration."""
+    """Command line of a user's training script, to run instead of a configuration."""
     command: tuple[str, ...] = ()
-    """Words that a person typed, for the script's header."""
+    """The command line that the user typed, for the script's header comment."""
     given: Mapping[str, Any] = field(default_factory=dict)
-    """Of `JobOptions`, under their names: those that are given."""
-    scheduler: Annotated[str | None, Option("Default: that of --site.", metavar="slurm|pbs")] = None
+    """The fields of `JobOptions` that the user gave, by name."""
+    scheduler: Annotated[str | None, Option("Batch system. Default: the site's.", "slurm|pbs")] = (
+        None
+    )
     site: Annotated[
         str | None, Option("Site profile. Default: generic-SCHEDULER.", metavar="NAME|FILE.toml")
     ] = None
     launcher: Annotated[
-        str | None, Option("Instead of the site's launcher.", metavar="srun|mpirun|mpiexec")
+        str | None, Option("MPI launcher. Default: the site's.", "srun|mpirun|mpiexec")
     ] = None
-    set: Annotated[
-        Sequence[str], Option("As for train; may be repeated.", metavar="table.key=value")
-    ] = ()
+    set: Annotated[Sequence[str], Option("Override a value; repeatable.", "table.key=value")] = ()
     out: Annotated[Path | None, Option("Run folder. Default: runs/NAME.")] = None
     name: Annotated[
-        str | None,
-        Option("Of the job. Default: the last part of --out, else the configuration's.", also="-J"),
+        str | None, Option("Job name. Default: from --out, else the configuration's.", also="-J")
     ] = None
-    seeds: Annotated[
-        str, Option("One run per seed, in OUT-seed-N, as a job array.", metavar="1,2,5-7")
-    ] = ""
+    seeds: Annotated[str, Option("One run per seed, in the folder OUT-seed-N.", "1,2,5-7")] = ""
     grid: Annotated[
         Sequence[str],
-        Option(
-            "One run per combination, in OUT-KEY-VALUE, as a job array; may be repeated.",
-            metavar="table.key=value,value",
-        ),
+        Option("One run per combination, in OUT-KEY-VALUE; repeatable.", "table.key=value,value"),
     ] = ()
     ranks_per_node: Annotated[
-        int | None, Option("Default: --gpus-per-node, at least 1.", least=1)
+        int | None, Option("Ranks per node. Default: one per GPU, or 1 without GPUs.", least=1)
     ] = None
-    gpus_per_node: Annotated[
-        str, Option("4, or with their kind (SLURM): a100:4.", metavar="[KIND:]N")
-    ] = "0"
+    gpus_per_node: Annotated[str, Option("GPUs per node: 4, or a100:4 (SLURM).", "[KIND:]N")] = "0"
     time: Annotated[
         str, Option("Time limit: 30m, 4h, 2d, HH:MM:SS, D-HH:MM.", metavar="4h", also="-t")
     ] = "1h"
-    mem: Annotated[str | None, Option("Memory of a node; 0: all (SLURM).", metavar="64G")] = None
+    mem: Annotated[str | None, Option("Memory per node; 0: all (SLURM).", "64G")] = None
     container: Annotated[str, Option("Run hpctrain inside this image.", metavar="IMAGE.sif")] = ""
-    env: Annotated[
-        Sequence[str], Option("Variable for all ranks; may be repeated.", metavar="NAME=VALUE")
-    ] = ()
+    env: Annotated[Sequence[str], Option("Variable for all ranks; repeatable.", "NAME=VALUE")] = ()
     directive: Annotated[
-        Sequence[str],
-        Option("More for the scheduler, as it is: --directive=--nice=100.", metavar="TEXT"),
+        Sequence[str], Option("Extra #SBATCH or #PBS line: --directive=--nice=100.", "TEXT")
     ] = ()
-    ddp: Annotated[
-        bool, Option("For a script with torch's own DDP or FSDP, see `hpctrain run --ddp`.")
-    ] = False
+    ddp: Annotated[bool, Option("Set torchrun's variables for a DDP or FSDP script.")] = False
     after_stop: Annotated[
         str | None,
         Option(
-            "After exit 75: the same job again, a new one, or none. Default: requeue (SLURM), "
-            "chain (PBS).",
+            "After an early stop (exit 75): requeue the job, submit a follow-up job, or exit. "
+            "Default: requeue (SLURM), chain (PBS).",
             metavar="requeue|chain|exit",
         ),
     ] = None
     signal_lead: Annotated[
         str,
         Option(
-            "SLURM: when before the end to ask for a stop. Default: 5m, at most a sixth of --time.",
+            "SLURM: checkpoint this long before the limit. Default: 5m, at most 1/6 of --time.",
             metavar="5m",
         ),
     ] = ""
@@ -210,50 +182,64 @@ class Request:
 
 @dataclass(frozen=True)
 class Row:
-    """One option."""
+    """Name, type, default and metadata of one submit option."""
 
     name: str
     kind: Any
-    """int, str, bool, Path, or Sequence[str] where it may be repeated."""
+    """int, str, bool, Path, or Sequence[str] for a repeatable option."""
     default: Any
     option: Option
 
     @property
     def flag(self) -> str:
-        """As it is typed."""
+        """The option's command-line flag, such as --cpus-per-rank."""
         return f"--{self.name.replace('_', '-')}"
 
 
-def require_count(flag: str, value: int, least: int) -> None:
-    """Refuse a count below `least` or above `MAX_COUNT`. Local, pure.
+def require_count(flag: str, value: int, minimum: int) -> None:
+    """Check that a count is between `minimum` and `MAX_COUNT`. Local, pure.
 
     Raises:
         UsageError: The message names the option and both limits.
     """
-    if not least <= value <= MAX_COUNT:
-        raise UsageError(f"{flag} {value}: must be between {least} and {MAX_COUNT:,}")
+    if not minimum <= value <= MAX_COUNT:
+        raise UsageError(f"{flag} {value}: must be between {minimum} and {MAX_COUNT:,}")
 
 
-def rows(*tables: type) -> Iterator[Row]:
-    """The options of these tables. Local, pure."""
-    for table in tables:
-        hints = get_type_hints(table, include_extras=True)
-        for one in fields(table):
-            kind, *more = get_args(hints[one.name]) or (None,)
-            if more and isinstance(more[0], Option):
+def resolve_aliases(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options with each older name replaced by the standard one. Local, pure.
+
+    Raises:
+        UsageError: An option is given under both of its names.
+    """
+    for alias, name in ALIASES.items():
+        if alias in options and name in options:
+            raise UsageError(f"{alias} is another name for {name}: give only {name}")
+    return {ALIASES.get(name, name): value for name, value in options.items()}
+
+
+def rows(*classes: type) -> Iterator[Row]:
+    """Yield the spec of every field of these dataclasses that is a submit option. Local, pure."""
+    for cls in classes:
+        hints = get_type_hints(cls, include_extras=True)
+        for member in fields(cls):
+            kind, *metadata = get_args(hints[member.name]) or (None,)
+            if metadata and isinstance(metadata[0], Option):
                 kinds = [part for part in get_args(kind) if part is not NoneType]
                 single = kinds[0] if NoneType in get_args(kind) else kind
-                yield Row(one.name, single, one.default, more[0])
+                yield Row(member.name, single, member.default, metadata[0])
 
 
-def request(options: Mapping[str, Any], **own: Any) -> Request:
-    """A request of options under their names; None: not given. Local, pure.
+def request(options: Mapping[str, Any], **other_fields: Any) -> Request:
+    """Build a `SubmitRequest` from option values by name, ignoring those that are None. Local.
 
     Args:
-        options: Those of both tables.
-        own: The other fields of a `Request`.
+        options: Values for the options of `SubmitRequest` and `JobOptions`.
+        other_fields: The fields of `SubmitRequest` that are not options.
     """
-    given = {name: value for name, value in options.items() if value is not None}
-    of_job = {one.name for one in fields(JobOptions)} & set(given)
-    typed = {name: value for name, value in given.items() if name not in of_job}
-    return Request(given={name: given[name] for name in of_job}, **typed, **own)
+    values = {name: value for name, value in options.items() if value is not None}
+    job_names = {member.name for member in fields(JobOptions)} & set(values)
+    request_options = {name: value for name, value in values.items() if name not in job_names}
+    return Request(
+        given={name: values[name] for name in job_names}, **request_options, **other_fields
+    )

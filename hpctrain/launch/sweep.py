@@ -1,4 +1,7 @@
-"""`hpctrain sweep`: the runs of a grid in turns, in the allocation one has. No torch, no MPI."""
+"""Runs a hyperparameter grid sequentially in the current allocation, for `hpctrain sweep`.
+
+This module loads neither torch nor MPI.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from types import FrameType
 
 from hpctrain.errors import EXIT_STOPPED, BackendError
 from hpctrain.launch import mpirun_session_dir
@@ -29,28 +32,29 @@ def sweep(
     complete: Collection[Path] = (),
     say: Callable[[str], None],
 ) -> tuple[int, list[Path]]:
-    """Train one after the other. Local.
+    """Train every run of a hyperparameter grid, one after the other. Local.
 
-    A run that is asked to stop, by a signal that this process passes on or by itself, ends the
-    sweep too: the same command goes on there. After one that fails come the others all the same.
+    If a run stops early, by itself or through a forwarded signal, the sweep ends too, and the same
+    command resumes it later. A run that fails does not prevent the remaining ones.
 
     Args:
-        config: The configuration of all.
-        variants: What each changes.
-        out: Beginning of the names of their folders.
-        launcher: Words that start a program on all ranks; may be empty.
-        settings: More table.key=value for all.
-        complete: Folders of runs that have nothing left to train.
-        say: Shows a line.
+        config: The configuration file that all runs share.
+        variants: The overrides of each run.
+        out: Common prefix of the run folders' names.
+        launcher: Command line that starts a program on all ranks; may be empty.
+        settings: More table.key=value overrides for all runs.
+        complete: Folders of the runs that are already complete.
+        log: Prints a progress line.
 
     Returns:
-        0, 75 where it was stopped, or the exit code of the first failure; and the run folders that
-        there are.
+        The exit code (0, 75 if stopped early, or that of the first failure) and the run folders
+            that
+        exist.
 
     Raises:
-        BackendError: the launcher cannot be started.
+        BackendError: The launcher cannot be started.
     """
-    variables = {**os.environ, **mpirun_session_dir.settings(launcher, os.environ)}
+    env = {**os.environ, **mpirun_session_dir.settings(launcher, os.environ)}
     code, folders = 0, []
     for number, variant in enumerate(variants, start=1):
         folder = variant.folder(out)
@@ -58,50 +62,53 @@ def sweep(
             say(f"{number}/{len(variants)}  {folder}: complete")
             folders.append(folder)
             continue
-        found = read_status(folder)
+        old_status = read_status(folder)
         say(f"{number}/{len(variants)}  {folder}")
-        changes = [f"--set={text}" for text in (*settings, *variant.settings)]
-        words = [*launcher, *_hpctrain(), "train", str(config), *changes]
-        ended = _run([*words, f"--out={folder}", "--resume=auto"], variables)
+        overrides = [f"--set={text}" for text in (*settings, *variant.settings)]
+        argv = [*launcher, *_hpctrain(), "train", str(config), *overrides]
+        run_code = _run([*argv, f"--out={folder}", "--resume=auto"], env)
         if (folder / "metrics.jsonl").exists():
             folders.append(folder)
-        now = read_status(folder)
-        stopped = now is not None and now != found and now.exit_code == EXIT_STOPPED
-        if ended == EXIT_STOPPED or (ended and stopped):
-            say("stopped; the same command goes on here")
+        new_status = read_status(folder)
+        stopped = (
+            new_status is not None
+            and new_status != old_status
+            and new_status.exit_code == EXIT_STOPPED
+        )
+        if run_code == EXIT_STOPPED or (run_code and stopped):
+            say("stopped; run the same command again to resume")
             return EXIT_STOPPED, folders
-        if ended:
-            say(f"{folder} ended with {ended}")
-            code = code or ended
+        if run_code:
+            say(f"{folder} ended with {run_code}")
+            code = code or run_code
     return code, folders
 
 
 def _hpctrain() -> list[str]:
-    """This very one. With -m Python would look into the working directory before all others."""
+    """Return the command that starts this installation of hpctrain.
+
+    The console script is preferred: with -m, Python would search the working directory first.
+    """
     program = shutil.which("hpctrain", path=str(Path(sys.executable).parent))
     return [program] if program else [sys.executable, "-m", "hpctrain"]
 
 
-def _run(words: Sequence[str], variables: Mapping[str, str]) -> int:
-    """Its exit code, as a shell gives it. Signals that ask for a stop are passed on."""
+def _run(argv: Sequence[str], env: Mapping[str, str]) -> int:
+    """Run a command, forwarding SIGUSR1 and SIGTERM; return its exit code as a shell would."""
     try:
-        child = subprocess.Popen(words, env=variables)
+        child = subprocess.Popen(argv, env=env)
     except OSError as error:
-        raise BackendError(f"{words[0]} cannot be started: {error.strerror}") from None
+        raise BackendError(f"{argv[0]} cannot be started: {error.strerror}") from None
     with child:
-
-        def pass_on(number: int, _: FrameType | None) -> None:
-            child.send_signal(number)
-
-        before = {number: signal.signal(number, pass_on) for number in _PASSED_ON}
+        old_handlers = {
+            number: signal.signal(number, lambda received, _: child.send_signal(received))
+            for number in _PASSED_ON
+        }
         try:
-            while True:
-                try:
-                    code = child.wait()
-                    break
-                except KeyboardInterrupt:
-                    continue  # the terminal has told the child as well
+            while (code := child.returncode) is None:
+                with suppress(KeyboardInterrupt):  # the terminal sends SIGINT to the child too
+                    child.wait()
         finally:
-            for number, handler in before.items():
+            for number, handler in old_handlers.items():
                 signal.signal(number, handler)
     return code if code >= 0 else 128 - code

@@ -1,4 +1,4 @@
-"""Runs that differ in a few settings: every combination of them, and every seed."""
+"""Expands --grid and --seeds into the runs of a hyperparameter grid search."""
 
 from __future__ import annotations
 
@@ -6,27 +6,28 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import product
+from math import prod
 from pathlib import Path
 
 from hpctrain.errors import UsageError
 
 MAX_RUNS = 1000
-"""More tasks than this no scheduler takes by default."""
+"""The limit for the runs of a grid: by default no scheduler accepts a larger job array."""
 MAX_NAME_BYTES = 255
 """The limit of file systems for the name of a folder."""
 
 
 @dataclass(frozen=True)
 class Variant:
-    """One run of a grid."""
+    """One run of a grid search: its name and its configuration overrides."""
 
     name: str
-    """What tells it from the others, for its folder: base-0.1-seed-2."""
+    """Suffix of the run's folder name, made of its keys and values: base-0.1-seed-2."""
     settings: tuple[str, ...]
-    """Each table.key=value."""
+    """Configuration overrides, each table.key=value."""
 
     def folder(self, out: Path) -> Path:
-        """Of this run, where those of the grid begin with `out`. Local, pure.
+        """Return this run's folder, given the prefix `out` that all runs of the grid share. Local.
 
         Raises:
             UsageError: The folder's name would be too long.
@@ -43,11 +44,13 @@ class Variant:
 
 
 def expand(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[Variant, ...]:
-    """Every combination, the last key changing fastest. Local, pure.
+    """Return every combination of the grid's values, with the last key changing fastest.
+
+    Local, pure.
 
     Args:
-        grid: Each table.key=value,value,...; commas inside brackets or quotes part nothing.
-        seeds: One run for each, of every combination.
+        grid: Each table.key=value,value,...; commas inside brackets or quotes do not split.
+        seeds: Every combination is run once with each of these seeds.
 
     Raises:
         UsageError: a text is not of that form, a key or value comes twice, or there are too many.
@@ -55,28 +58,29 @@ def expand(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[Variant, ...
     axes: dict[str, list[str]] = {}
     for text in grid:
         key, equals, values = text.partition("=")
-        found = [value.strip() for value in _parted(values)]
-        if not equals or not key.strip() or "" in found:
+        choices = [value.strip() for value in _parted(values)]
+        if not equals or not key.strip() or "" in choices:
             raise UsageError(f"--grid {text}: write table.key=value,value, as in lr.base=0.05,0.1")
-        if len(set(found)) < len(found) or key.strip() in axes:
+        if len(set(choices)) < len(choices) or key.strip() in axes:
             raise UsageError(f"--grid {text}: each key and each of its values once")
-        axes[key.strip()] = found
+        axes[key.strip()] = choices
     if seeds:
         if "seed" in axes:
             raise UsageError("--seeds and --grid seed=...: give one of the two")
         axes["seed"] = [str(seed) for seed in seeds]
-    count = 1
-    for values_of_key in axes.values():
-        count *= len(values_of_key)
+    count = prod(map(len, axes.values()))
     if count > MAX_RUNS:
         runs = f"{count:,}" if count < 10**18 else "too many"
         raise UsageError(f"--grid: {runs} runs; at most {MAX_RUNS:,} in one go")
-    last = [key.rpartition(".")[2] for key in axes]
-    short = {key: end if last.count(end) == 1 else key for key, end in zip(axes, last, strict=True)}
+    leaf_names = [key.rpartition(".")[2] for key in axes]
+    labels = {
+        key: leaf if leaf_names.count(leaf) == 1 else key
+        for key, leaf in zip(axes, leaf_names, strict=True)
+    }
     variants = []
-    for values_of_run in product(*axes.values()):
-        pairs = list(zip(axes, values_of_run, strict=True))
-        name = "-".join(f"{short[key]}-{_plain(value)}" for key, value in pairs)
+    for combination in product(*axes.values()):
+        pairs = list(zip(axes, combination, strict=True))
+        name = "-".join(f"{labels[key]}-{_plain(value)}" for key, value in pairs)
         variants.append(Variant(name, tuple(f"{key}={value}" for key, value in pairs)))
     if len({variant.name for variant in variants}) < len(variants):
         variants = [Variant(f"{n}-{v.name}", v.settings) for n, v in enumerate(variants)]
@@ -84,22 +88,22 @@ def expand(grid: Sequence[str], seeds: Sequence[int] = ()) -> tuple[Variant, ...
 
 
 def _parted(text: str) -> list[str]:
-    """At the commas that stand in no bracket and no quotes."""
+    """Split text at the commas that are outside brackets and quotes."""
     parts, depth, quote = [""], 0, ""
-    for letter in text:
-        if letter == "," and not depth and not quote:
+    for character in text:
+        if character == "," and not depth and not quote:
             parts.append("")
             continue
-        parts[-1] += letter
+        parts[-1] += character
         if quote:
-            quote = "" if letter == quote else quote
-        elif letter in "\"'":
-            quote = letter
+            quote = "" if character == quote else quote
+        elif character in "\"'":
+            quote = character
         else:
-            depth += (letter in "[{(") - (letter in "]})")
+            depth += (character in "[{(") - (character in "]})")
     return parts
 
 
 def _plain(value: str) -> str:
-    """A value as part of a file name."""
+    """Replace the characters of a value that are unsafe in a file name with underscores."""
     return re.sub(r"[^\w.+]+", "_", value).strip("_") or "empty"

@@ -1,8 +1,9 @@
-"""What torch.distributed reads from the environment, for scripts that no torchrun starts.
+"""Computes torchrun's environment variables (RANK, MASTER_ADDR, ...) under an MPI launcher.
 
-MPI stays out of it: a process can start MPI only once, and that is for the script that this process
-becomes. Rank 0 writes a file that says where it listens. The others connect, which shows at once
-whether they reach it, and say who they are. When all are there, each gets its variables.
+The rendezvous does not use MPI, because a process can initialise MPI only once and the user's
+script may need it. Rank 0 writes its address to a shared file. The other ranks connect over TCP,
+which shows at once whether rank 0 is reachable, and identify themselves. When all have connected,
+rank 0 sends each its variables.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ from hpctrain.transport.rendezvous_address import LOCAL, own_addresses
 log = logging.getLogger(__name__)
 
 _START_S = 300.0
-"""How long ranks wait for others to start."""
+"""Timeout for all ranks to start."""
 _REACH_S = 60.0
-"""How long a rank tries to reach rank 0 where that says it listens."""
+"""Timeout for reaching rank 0 at the address that it has published."""
 _CONNECT_S = 5.0
 _SAYS_SO_WITHIN_S = 1.0
-"""Who connects says at once who it is."""
+"""Timeout for a new connection to identify itself, which a real rank does at once."""
 _LOOK_S = 0.2
 _TORCHRUN_DEFAULTS = {
     "ROLE_NAME": "default",
@@ -50,74 +51,76 @@ _TORCHRUN_DEFAULTS = {
 
 @dataclass(frozen=True)
 class Rank:
-    """What a rank says of itself."""
+    """The rank number, host and visible GPUs that a rank sends to rank 0 in the rendezvous."""
 
     number: int
     host: str
     gpus: Sequence[str] = ()
-    """Identities of those that it sees."""
+    """Unique identifiers of the GPUs that are visible to this rank."""
 
 
 def variables(
     launch: Launch, folder: Path, command: Sequence[str] = (), *, host: str | None = None
 ) -> dict[str, str]:
-    """Collective. This rank's RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR, MASTER_PORT and others.
+    """Rendezvous with all ranks and return this rank's torchrun environment variables. Collective.
 
-    The port is on rank 0's node, and stays free until the script listens there.
+    These are RANK, WORLD_SIZE, LOCAL_RANK, MASTER_ADDR, MASTER_PORT and others. The port is on rank
+    0's node, and stays reserved until the script listens on it.
 
     Args:
-        launch: What the launcher says.
-        folder: One that all nodes see, for a file that is gone afterwards.
-        command: Words by which two starts in one job differ, where their launcher has no names for
-            them (MPICH's).
-        host: What this node is called; None: its host name.
+        launch: Rank and world size, as the MPI launcher reports them.
+        folder: A folder that all nodes share, for the temporary rendezvous file.
+        command: The command line, which tells two launches in one job apart if the launcher does
+            not
+            give them ids (MPICH's).
+        host: Name of this node; None: its host name.
 
     Raises:
-        BackendError: ranks are missing, or do not reach rank 0.
-        WriteError: the folder cannot be written.
+        BackendError: Ranks are missing, or cannot reach rank 0.
+        WriteError: The folder cannot be written.
     """
     if launch.size is None:
         raise BackendError(
             f"--ddp: {launch.title} does not say how many ranks it has started; start them with "
             "srun, or with the mpirun or mpiexec of your MPI"
         )
-    several = launch.size > 1
-    seen = gpu_assignment.identities() if several and gpu_flag() else ()
-    me = Rank(launch.rank, host or socket.gethostname(), seen)
+    distributed = launch.size > 1
+    gpus = gpu_assignment.identities() if distributed and gpu_flag() else ()
+    local = Rank(launch.rank, host or socket.gethostname(), gpus)
     file = folder / _name_of(launch.start or " ".join([job_id() or "", *command]))
     if launch.rank > 0:
-        return _ask(file, me)
+        return _ask(file, local)
     with ExitStack() as connections:
-        peers = _arrivals(file, me, launch.size, connections) if several else {}
-        return _answer(me, peers)
+        peers = _arrivals(file, local, launch.size, connections) if distributed else {}
+        return _answer(local, peers)
 
 
 def places(ranks: Sequence[Rank]) -> list[dict[str, str]]:
-    """For each rank the variables that say which one it is. Pure.
+    """Return each rank's RANK, LOCAL_RANK, WORLD_SIZE and related torchrun variables. Pure.
 
-    LOCAL_RANK is the index of its own GPU among those that it sees: 0 on all ranks of a node where
-    each is shown one alone. A rank without a GPU of its own has its number on the node.
+    LOCAL_RANK is the index of the rank's GPU among its visible GPUs, so it is 0 on all ranks of a
+    node if each sees only one. A rank without a GPU of its own gets its position on the node.
 
     Args:
-        ranks: All, by their numbers.
+        ranks: All ranks, ordered by rank number.
     """
-    found: list[dict[str, str]] = [{} for _ in ranks]
-    hosts = dict.fromkeys(one.host for one in ranks)
+    envs: list[dict[str, str]] = [{} for _ in ranks]
+    hosts = dict.fromkeys(rank.host for rank in ranks)
     for node, host in enumerate(hosts):
-        here = [one for one in ranks if one.host == host]
-        own = gpu_assignment.share_out([one.gpus for one in here])
-        for position, (one, gpu) in enumerate(zip(here, own, strict=True)):
-            found[one.number] = {
-                "RANK": str(one.number),
+        node_ranks = [rank for rank in ranks if rank.host == host]
+        gpu_indices = gpu_assignment.share_out([rank.gpus for rank in node_ranks])
+        for position, (rank, gpu) in enumerate(zip(node_ranks, gpu_indices, strict=True)):
+            envs[rank.number] = {
+                "RANK": str(rank.number),
                 "WORLD_SIZE": str(len(ranks)),
                 "LOCAL_RANK": str(position if gpu is None else gpu),
-                "LOCAL_WORLD_SIZE": str(len(here)),
+                "LOCAL_WORLD_SIZE": str(len(node_ranks)),
                 "GROUP_RANK": str(node),
                 "GROUP_WORLD_SIZE": str(len(hosts)),
-                "ROLE_RANK": str(one.number),
+                "ROLE_RANK": str(rank.number),
                 "ROLE_WORLD_SIZE": str(len(ranks)),
             }
-    return found
+    return envs
 
 
 def _name_of(start: str) -> str:
@@ -125,82 +128,88 @@ def _name_of(start: str) -> str:
 
 
 def _arrivals(
-    file: Path, me: Rank, size: int, connections: ExitStack
+    file: Path, local: Rank, size: int, connections: ExitStack
 ) -> dict[int, tuple[Rank, socket.socket]]:
-    """On rank 0: the others, each with its connection."""
-    found: dict[int, tuple[Rank, socket.socket]] = {}
-    token, began_s, said = secrets.token_hex(16), time.monotonic(), False
+    """On rank 0, publish its address and accept a connection from every other rank.
+
+    Returns each peer's description and socket, by rank number.
+    """
+    peers: dict[int, tuple[Rank, socket.socket]] = {}
+    token, start_s, warned = secrets.token_hex(16), time.monotonic(), False
     with socket.create_server(("", 0), backlog=size) as server:
         server.settimeout(1.0)
-        hosts = own_addresses(me.host)
-        _write(
-            file, {"host": me.host, "hosts": hosts, "port": server.getsockname()[1], "token": token}
-        )
+        hosts = own_addresses(local.host)
+        port = server.getsockname()[1]
+        _write(file, {"host": local.host, "hosts": hosts, "port": port, "token": token})
         try:
-            while missing := sorted({*range(1, size)} - found.keys()):
-                waited_s = time.monotonic() - began_s
-                what = f"{len(missing)} of {size} ranks to start, among them rank {missing[0]}"
+            while missing := sorted({*range(1, size)} - peers.keys()):
+                waited_s = time.monotonic() - start_s
+                waiting_for = (
+                    f"{len(missing)} of {size} ranks to start, among them rank {missing[0]}"
+                )
                 if waited_s > _START_S:
-                    raise BackendError(f"--ddp: waited {_START_S:g} s in vain for {what}")
-                if waited_s > SAYS_AFTER_S and not said:
-                    log.warning("still waiting for %s", what)
-                    said = True
+                    raise BackendError(f"--ddp: waited {_START_S:g} s in vain for {waiting_for}")
+                if waited_s > SAYS_AFTER_S and not warned:
+                    log.warning("still waiting for %s", waiting_for)
+                    warned = True
                 with suppress(TimeoutError):
                     peer, _ = server.accept()
                     if rank := _who(peer, token):
-                        if rank.number in found:
+                        if rank.number in peers:
                             raise BackendError(
                                 f"--ddp: two processes say that they are rank {rank.number}. To "
                                 "start a script twice at the same time, give each start an --out "
                                 "in a folder of its own"
                             )
-                        found[rank.number] = rank, connections.enter_context(peer)
+                        peers[rank.number] = rank, connections.enter_context(peer)
         finally:
             file.unlink(missing_ok=True)
-    return found
+    return peers
 
 
 def _who(peer: socket.socket, token: str) -> Rank | None:
-    """Which rank has connected; None for a stranger."""
+    """Read a new connection's rank description; None if it is invalid or has a wrong token."""
     peer.settimeout(_SAYS_SO_WITHIN_S)
     try:
-        said = json.loads(peer.makefile().readline())
-        return Rank(**said["rank"]) if said["token"] == token else None
+        message = json.loads(peer.makefile().readline())
+        return Rank(**message["rank"]) if message["token"] == token else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
-def _answer(me: Rank, peers: dict[int, tuple[Rank, socket.socket]]) -> dict[str, str]:
-    """On rank 0: tell the others their variables; its own."""
-    found = places([me, *(peers[number][0] for number in sorted(peers))])
+def _answer(local: Rank, peers: dict[int, tuple[Rank, socket.socket]]) -> dict[str, str]:
+    """On rank 0, send every peer its environment variables, and return those of rank 0."""
+    envs = places([local, *(peers[number][0] for number in sorted(peers))])
     common = {"MASTER_PORT": str(_keep_port()), RUN_ID: BY_HPCTRAIN + secrets.token_hex(4)}
     common |= _TORCHRUN_DEFAULTS
-    # By the address at which each node has reached this one.
-    reached = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
-    reached[me.host] = next((at for host, at in reached.items() if host != me.host), LOCAL)
+    # Each node's MASTER_ADDR is the address at which it has reached rank 0.
+    master_addrs = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
+    master_addrs[local.host] = next(
+        (address for host, address in master_addrs.items() if host != local.host), LOCAL
+    )
     for number, (rank, peer) in peers.items():
-        own = found[number] | common | {"MASTER_ADDR": reached[rank.host]}
-        with suppress(OSError):  # the launcher sees that it is gone
-            peer.sendall(json.dumps(own).encode() + b"\n")
-    return found[0] | common | {"MASTER_ADDR": reached[me.host]}
+        env = envs[number] | common | {"MASTER_ADDR": master_addrs[rank.host]}
+        with suppress(OSError):  # the launcher reports a rank that has died
+            peer.sendall(json.dumps(env).encode() + b"\n")
+    return envs[0] | common | {"MASTER_ADDR": master_addrs[local.host]}
 
 
 def _keep_port() -> int:
-    """A free port, which stays this process's when it becomes another program."""
-    kept = socket.socket()
-    kept.bind(("", 0))
-    # Asked for by its number, as torch does, it can be had all the same.
-    kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    kept.set_inheritable(True)
-    port = int(kept.getsockname()[1])
-    kept.detach()
+    """Reserve a free TCP port for MASTER_PORT, in a way that survives exec of the script."""
+    sock = socket.socket()
+    sock.bind(("", 0))
+    # With SO_REUSEADDR torch can still bind the port explicitly; no other process is assigned it.
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.set_inheritable(True)
+    port = int(sock.getsockname()[1])
+    sock.detach()
     return port
 
 
-def _write(file: Path, place: dict[str, Any]) -> None:
+def _write(file: Path, address: dict[str, Any]) -> None:
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        write_durably(file, json.dumps(place).encode(), OWNER_ONLY)
+        write_durably(file, json.dumps(address).encode(), OWNER_ONLY)
     except OSError as error:
         raise WriteError(
             f"--ddp: cannot write {file.absolute()}: {reason(error)}. By this file the ranks find "
@@ -209,53 +218,56 @@ def _write(file: Path, place: dict[str, Any]) -> None:
 
 
 def _read(file: Path) -> dict[str, Any] | None:
-    """What rank 0 has written; None: nothing yet."""
+    """Return the address that rank 0 has published, or None if the file is not there yet."""
     try:
-        # A network file system remembers for a while that a file was not there, so it is asked for
-        # only when it is listed.
+        # Network file systems cache failed lookups, so open the file only once it is listed.
         return json.loads(file.read_bytes()) if file.name in os.listdir(file.parent) else None
     except (OSError, ValueError):
         return None
 
 
-def _ask(file: Path, me: Rank) -> dict[str, str]:
-    """On the other ranks: their variables, from rank 0."""
+def _ask(file: Path, local: Rank) -> dict[str, str]:
+    """On ranks above 0, poll for rank 0's address, connect, and return this rank's variables."""
     with suppress(OSError):
         file.parent.mkdir(parents=True, exist_ok=True)
-    began_s, said = time.monotonic(), False
+    start_s, warned = time.monotonic(), False
     while True:
-        place = _read(file)
-        found = _reach(place, me) if place else f"it has not started, or has not written {file}"
-        if place and isinstance(found, socket.socket):
-            return _told(found, place["token"], me)
-        waited_s = time.monotonic() - began_s
-        if waited_s > (_REACH_S if place else _START_S):
+        address = _read(file)
+        result = (
+            _reach(address, local) if address else f"it has not started, or has not written {file}"
+        )
+        if address and isinstance(result, socket.socket):
+            return _told(result, address["token"], local)
+        waited_s = time.monotonic() - start_s
+        if waited_s > (_REACH_S if address else _START_S):
             raise BackendError(
-                f"--ddp: cannot find rank 0: {found}. All nodes must see the same "
+                f"--ddp: cannot find rank 0: {result}. All nodes must see the same "
                 f"{file.parent.absolute()}, resolve each other's names and allow TCP among them"
             )
-        # Ranks 1, 2, 4, 8 and so on speak: a few, and not all on one node.
-        if waited_s > SAYS_AFTER_S and not said and me.number & (me.number - 1) == 0:
-            log.warning("[rank %d %s] still looking for rank 0: %s", me.number, me.host, found)
-            said = True
+        # Only ranks 1, 2, 4, 8 and so on warn: few messages, but from several nodes.
+        if waited_s > SAYS_AFTER_S and not warned and local.number & (local.number - 1) == 0:
+            log.warning(
+                "[rank %d %s] still looking for rank 0: %s", local.number, local.host, result
+            )
+            warned = True
         time.sleep(_LOOK_S)
 
 
-def _told(peer: socket.socket, token: str, me: Rank) -> dict[str, str]:
-    """What rank 0 answers when all have started."""
+def _told(peer: socket.socket, token: str, local: Rank) -> dict[str, str]:
+    """Identify this rank to rank 0 and wait for its variables, sent once all ranks are up."""
     with peer, suppress(OSError, ValueError):
         peer.settimeout(_START_S + _REACH_S)
-        peer.sendall(json.dumps({"token": token, "rank": asdict(me)}).encode() + b"\n")
+        peer.sendall(json.dumps({"token": token, "rank": asdict(local)}).encode() + b"\n")
         return dict(json.loads(peer.makefile().readline()))
-    raise BackendError("--ddp: rank 0 ended before all ranks had started; see what it said")
+    raise BackendError("--ddp: rank 0 ended before all ranks had started; see its output")
 
 
-def _reach(place: dict[str, Any], me: Rank) -> socket.socket | str:
-    """A connection to rank 0, or why there is none."""
+def _reach(address: dict[str, Any], local: Rank) -> socket.socket | str:
+    """Try each of rank 0's addresses; return a connected socket, or a text with the errors."""
     problems = []
-    for host in [LOCAL] if place["host"] == me.host else place["hosts"]:
+    for host in [LOCAL] if address["host"] == local.host else address["hosts"]:
         try:
-            return socket.create_connection((host, place["port"]), timeout=_CONNECT_S)
+            return socket.create_connection((host, address["port"]), timeout=_CONNECT_S)
         except OSError as error:
-            problems.append(f"{host}:{place['port']} does not answer ({error})")
+            problems.append(f"{host}:{address['port']} does not answer ({error})")
     return "; ".join(problems)

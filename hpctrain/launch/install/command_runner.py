@@ -23,9 +23,9 @@ PROBE_TIMEOUT_S = 300.0
 
 
 class SetupError(BackendError):
-    """Set-up cannot go on: what is wrong, and what to do about it.
+    """An installation failure, with a message that explains the problem and how to fix it.
 
-    `line` says it in one line, where the text shows the output of a command.
+    `summary` is a one-line version of the message, which may itself include a command's output.
     """
 
     def __init__(self, text: str, line: str = "") -> None:
@@ -34,22 +34,22 @@ class SetupError(BackendError):
 
 
 def say(text: str) -> None:
-    """Print one line of progress at once."""
+    """Print a progress line and flush it."""
     print(text, flush=True)
 
 
 def digest(*parts: str | bytes | Path) -> str:
-    """Short hash of texts and of the contents of files."""
-    total = hashlib.sha256()
+    """Return a 16-digit SHA-256 hash of the given strings, bytes and file contents."""
+    hasher = hashlib.sha256()
     for part in parts:
         data = part.read_bytes() if isinstance(part, Path) else part
-        total.update(data.encode() if isinstance(data, str) else data)
-        total.update(b"\0")
-    return total.hexdigest()[:16]
+        hasher.update(data.encode() if isinstance(data, str) else data)
+        hasher.update(b"\0")
+    return hasher.hexdigest()[:16]
 
 
 def clean_environment(bin_folder: Path) -> dict[str, str]:
-    """This process's environment, without what would leak packages or settings into pip and make.
+    """Return a copy of the environment without variables that would misdirect pip or make.
 
     `bin_folder` comes first on PATH. A module system's PYTHONPATH would make pip believe that its
     packages are installed; MAKEFLAGS of an outer make would build Horovod on one core.
@@ -98,9 +98,9 @@ REMEDIES = (
 
 
 def remedy(log_text: str) -> str:
-    """Advice for a failed command, from what it printed; empty when nothing is known."""
-    for signs, advice in REMEDIES:
-        if any(sign in log_text for sign in signs):
+    """Return advice for a known failure in a command's output, or "" if none is recognised."""
+    for patterns, advice in REMEDIES:
+        if any(pattern in log_text for pattern in patterns):
             return advice
     return ""
 
@@ -109,17 +109,17 @@ TELLING = re.compile(r"CMake Error|fatal error|: error:|undefined reference|cann
 
 
 def telling_line(output: str) -> str:
-    """What says most in the output of a failed build: the first error, else the last line."""
+    """Return the first error line in the output of a failed build, or else its last line."""
     lines = [" ".join(line.split()) for line in output.splitlines() if line.strip()]
     for number, line in enumerate(lines):
         if TELLING.search(line):
-            # cmake says where it stopped, and below that why.
+            # cmake prints the location on this line and the reason on the next.
             return " ".join(lines[number : number + 2]) if line.endswith(":") else line
     return lines[-1] if lines else "it printed nothing"
 
 
 class Commands:
-    """Runs commands one after the other, their output in one log file."""
+    """Runs installation commands sequentially and appends their output to one log file."""
 
     def __init__(self, log: Path, env: Mapping[str, str], keep_open: Sequence[int] = ()) -> None:
         self.log = log
@@ -128,51 +128,50 @@ class Commands:
 
     def run(
         self,
-        what: str,
+        description: str,
         command: Sequence[str | Path],
         *,
         limit_s: float | None = None,
         extra: Mapping[str, str] | None = None,
     ) -> None:
-        """Run one command, with `extra` added to the environment.
+        """Run a command with `extra` added to its environment, and log its output.
 
         Raises:
             SetupError: it failed or took too long; with the end of its output and, where known,
                 a remedy.
         """
-        with self.log.open("ab") as sink:
-            sink.write(f"\n$ {' '.join(map(str, command))}\n".encode())
-            sink.flush()
-            start = sink.tell()
+        with self.log.open("ab") as log_file:
+            log_file.write(f"\n$ {' '.join(map(str, command))}\n".encode())
+            log_file.flush()
+            start = log_file.tell()
             try:
-                code = self._wait(
-                    command, {**self.env, **(extra or {})}, sink.fileno(), sink.fileno(), limit_s
-                )
-                ended = f"failed with code {code}"
+                env = {**self.env, **(extra or {})}
+                code = self._wait(command, env, log_file.fileno(), log_file.fileno(), limit_s)
+                outcome = f"failed with code {code}"
             except subprocess.TimeoutExpired:
-                code, ended = -1, f"was not done after {limit_s:.0f} s"
+                code, outcome = -1, f"was not done after {limit_s:.0f} s"
         if code == 0:
             return
         with self.log.open("rb") as source:
             source.seek(start)
             output = source.read().decode(errors="replace")
-        why = " ".join(remedy(output).split()) or telling_line(output)
-        tail = "\n".join("  | " + line for line in output.splitlines()[-25:])
         advice = remedy(output)
+        reason = " ".join(advice.split()) or telling_line(output)
+        tail = "\n".join("  | " + line for line in output.splitlines()[-25:])
         raise SetupError(
-            f"{what} {ended}:\n{tail}\n"
+            f"{description} {outcome}:\n{tail}\n"
             + (f"{advice}\n" if advice else "")
             + f"All of its output is in {self.log}. Nothing is lost: run the same command again.",
-            f"{what} {ended}: {why} (all output: {self.log})",
+            f"{description} {outcome}: {reason} (all output: {self.log})",
         )
 
     def talk(self, command: Sequence[str | Path]) -> str:
-        """Run a command that reports to the person itself; what it says of its failure, or ""."""
+        """Run a command with its stdout on the terminal; return its stderr if it fails, else ""."""
         with tempfile.TemporaryFile() as errors:
             code = self._wait(command, self.env, None, errors.fileno(), None)
             errors.seek(0)
-            said = errors.read().decode(errors="replace").strip()
-        return (said or f"{command[0]} ended with code {code}") if code else ""
+            stderr = errors.read().decode(errors="replace").strip()
+        return (stderr or f"{command[0]} ended with code {code}") if code else ""
 
     def _wait(
         self,
@@ -182,9 +181,10 @@ class Commands:
         stderr: int | None,
         limit_s: float | None,
     ) -> int:
-        # The child keeps the lock's descriptor: if this process is killed outright, a second
-        # set-up still waits until the orphan is gone. Its own process group, so that an
-        # interruption ends compilers too.
+        """Start a command and return its exit code; kill it on a timeout or an interrupt."""
+        # The child inherits the lock's descriptor: if this process is killed outright, a second
+        # setup still waits for the orphan. It gets its own process group, so that an interruption
+        # also terminates the compilers that it has started.
         child = subprocess.Popen(
             [str(part) for part in command],
             stdin=subprocess.DEVNULL,
@@ -211,78 +211,91 @@ def run_probe(
     Raises:
         SetupError: it did not end within `PROBE_TIMEOUT_S`.
     """
-    words = [str(part) for part in command]
+    argv = [str(part) for part in command]
     try:
         return subprocess.run(
-            words,
+            argv,
             cwd=folder,
             env=dict(env),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            check=False,
             timeout=PROBE_TIMEOUT_S,
         )
     except subprocess.TimeoutExpired:
         raise SetupError(
-            f"`{' '.join(words)}` did not end within {PROBE_TIMEOUT_S:.0f} s. Run it by hand to "
+            f"`{' '.join(argv)}` did not end within {PROBE_TIMEOUT_S:.0f} s. Run it by hand to "
             "see what it waits for."
         ) from None
 
 
 @contextlib.contextmanager
-def locked(path: Path, what: str) -> Iterator[list[int]]:
-    """Hold a lock that ends with the process; yields the descriptors children must inherit."""
+def locked(path: Path, task: str) -> Iterator[list[int]]:
+    """Hold an exclusive file lock, and yield the descriptors that child processes must inherit.
+
+    The lock is released when the process ends. `task` names the work in the waiting message.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            say(f"another {what} is at work: waiting for it (lock: {path})")
+            say(f"another {task} is at work: waiting for it (lock: {path})")
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         except OSError:
-            say(f"note: {path.parent} is on a file system without locks; run one {what} at a time")
+            say(f"note: {path.parent} is on a file system without locks; run one {task} at a time")
         yield [descriptor]
     finally:
         os.close(descriptor)
 
 
-def end_on_sigterm() -> None:
-    """Turn SIGTERM and SIGHUP into an exception, so that children and half-made files go too."""
+@contextlib.contextmanager
+def exit_on_signals() -> Iterator[None]:
+    """Turn SIGTERM and SIGHUP into SystemExit, so that children and partial files are cleaned up.
 
-    def leave(number: int, _frame: object) -> None:
-        sys.exit(128 + number)
+    A signal that is ignored, as under nohup, or that has a handler already is left alone.
+    """
+    fatal = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) == signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, lambda received, _: sys.exit(128 + received))
+    try:
+        yield
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
 
-    signal.signal(signal.SIGTERM, leave)
-    signal.signal(signal.SIGHUP, leave)
+
+def find_executable(names: Sequence[str], search_path: str) -> str | None:
+    """Return the path of the first of these programs that is on `search_path`, or None."""
+    return next(filter(None, (shutil.which(name, path=search_path) for name in names)), None)
 
 
 def check_compiler(env: Mapping[str, str]) -> None:
-    """Compile a few lines of C++17.
+    """Check that a C++17 compiler is available by compiling a small program.
 
     Raises:
         SetupError: there is no compiler, or it is too old.
     """
     names = [env["CXX"]] if env.get("CXX") else ["c++", "g++", "clang++"]
-    found = next((path for name in names if (path := shutil.which(name, path=env["PATH"]))), None)
+    compiler = find_executable(names, env["PATH"])
     advice = (
         "Horovod is compiled from source and needs one: install g++ (package g++ or gcc-c++), or\n"
         "load the site's compiler module (for example: module load gcc), or name one:\n"
         "export CXX=/path/to/g++"
     )
-    if found is None:
+    if compiler is None:
         raise SetupError(f"no C++ compiler found (tried: {', '.join(names)}).\n{advice}")
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
         source = Path(folder, "probe.cpp")
         source.write_text("#include <optional>\nint main() { return *std::optional<int>(0); }\n")
-        built = run_probe([found, "-std=c++17", source, "-o", source.with_suffix("")], env)
-    if built.returncode != 0:
-        raise SetupError(f"{found} does not compile C++17:\n{built.stderr.strip()}\n{advice}")
+        result = run_probe([compiler, "-std=c++17", source, "-o", source.with_suffix("")], env)
+    if result.returncode != 0:
+        raise SetupError(f"{compiler} does not compile C++17:\n{result.stderr.strip()}\n{advice}")
 
 
 class Clock:
-    """Seconds since it was made, for progress lines."""
+    """A stopwatch whose string form is the elapsed time in seconds, for progress lines."""
 
     def __init__(self) -> None:
         self._start = time.monotonic()

@@ -1,8 +1,8 @@
-"""Whether Horovod is built for GPUs, with NCCL, or for host memory.
+"""Detects a usable CUDA toolkit and NCCL, to decide whether Horovod is built for GPUs or CPUs.
 
-A CUDA build of torch, which pip installs by default, and an `nvcc` on PATH are no whole toolkit,
-yet Horovod's own build takes them for one. So a small program that needs all of it is
-compiled first.
+A CUDA build of torch, which pip installs by default, and an `nvcc` on PATH do not make a complete
+toolkit, yet Horovod's own build assumes that they do. So a small program that needs the whole
+toolkit is compiled first.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from hpctrain.launch.install.command_runner import run_probe, say, telling_line
 
 HOMES = ("HOROVOD_CUDA_HOME", "CUDA_HOME", "CUDA_PATH")
-"""Variables by which modules and people name a toolkit, the most particular first."""
+"""Environment variables that can point to a CUDA toolkit, the most specific first."""
 WITH_NCCL = {"HOROVOD_GPU": "CUDA", "HOROVOD_GPU_OPERATIONS": "NCCL", "HOROVOD_NCCL_LINK": "SHARED"}
 PROBE = """#include <cuda_runtime.h>
 #include <nccl.h>
@@ -32,21 +32,21 @@ int main() {{
 
 
 def choose(cuda: str | None, env: Mapping[str, str]) -> tuple[str, dict[str, str] | None]:
-    """A word for the name of Horovod's wheel, and the settings of a build for GPUs.
+    """Decide whether to build Horovod with NCCL; return a wheel-name tag and the build variables.
 
-    None in place of settings is a build for host memory.
+    The variables are None for a build that uses only host memory.
 
     Args:
-        cuda: Version of CUDA that torch is built for, such as "13.0"; None: a torch without.
-        env: Environment of the build. What the site has set there of HOROVOD_GPU... is obeyed.
+        cuda: CUDA version that torch is built for, such as "13.0"; None for a CPU-only torch.
+        env: Environment of the build. Any HOROVOD_GPU... variables in it take precedence.
     """
     if any(name.startswith("HOROVOD_GPU") for name in env):
-        return "", {}  # as the site says; the wheel's name holds its settings
+        return "", {}  # the site's settings apply; their hash is part of the wheel's name
     if cuda is None:
         return "", None
-    home, fault = find(cuda, env)
-    if fault:
-        say(f"horovod: for host memory; for GPUs it needs a whole CUDA toolkit and NCCL: {fault}")
+    home, problem = find(cuda, env)
+    if problem:
+        say(f"horovod: for host memory; for GPUs it needs a whole CUDA toolkit and NCCL: {problem}")
         return "host", None
     say(f"horovod: for GPUs, with NCCL and the CUDA toolkit in {home}")
     path = os.pathsep.join([env["PATH"], f"{home}/bin"])
@@ -54,7 +54,7 @@ def choose(cuda: str | None, env: Mapping[str, str]) -> tuple[str, dict[str, str
 
 
 def find(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
-    """The folder of a CUDA toolkit, and in one line why it will not do (empty where it will)."""
+    """Return the CUDA toolkit's folder, and a one-line reason if it is unusable (else "")."""
     homes = [str(Path(env[name], "bin")) for name in HOMES if env.get(name)]
     nvcc = shutil.which("nvcc", path=os.pathsep.join([*homes, env.get("PATH", "")]))
     if nvcc is None:
@@ -66,10 +66,12 @@ def find(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
         Path(folder, "probe.cu").write_text(PROBE.format(major=cuda.split(".")[0]))
         for runtime in ("shared", "static"):
             command = [nvcc, "-v", f"-cudart={runtime}", *folders, "probe.cu", "-lnccl"]
-            done = run_probe(command, env, folder)
-            if done.returncode != 0:
-                return "", telling_line(done.stderr)
-            # The nvcc on PATH may be a script elsewhere; it says where its toolkit is.
-            told = (line[7:] for line in done.stderr.splitlines() if line.startswith("#$ TOP="))
-            home = next(told, home)
+            result = run_probe(command, env, folder)
+            if result.returncode != 0:
+                return "", telling_line(result.stderr)
+            # The nvcc on PATH may be a wrapper script; `nvcc -v` prints the real toolkit's folder.
+            top_dirs = (
+                line[7:] for line in result.stderr.splitlines() if line.startswith("#$ TOP=")
+            )
+            home = next(top_dirs, home)
     return str(Path(home).resolve()), ""

@@ -1,15 +1,14 @@
-"""Which MPI to build and run with: the site's own when it is complete, else the one in .venv."""
+"""Chooses the MPI to build and run with: the site's if it is complete, else the one in .venv."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpctrain.launch.install.command_runner import SetupError, run_probe
+from hpctrain.launch.install.command_runner import SetupError, find_executable, run_probe
 
 LAUNCHERS = ("mpirun", "mpiexec")
 COMPILERS = ("mpicxx", "mpic++", "mpiCC")
@@ -27,13 +26,13 @@ int main() {
 
 @dataclass(frozen=True)
 class SiteMpi:
-    """An MPI found on PATH."""
+    """The launcher and the C++ compiler wrapper of an MPI installation on PATH."""
 
     mpirun: Path
     mpicxx: Path
 
     def identity(self) -> str:
-        """Changes when another MPI is loaded or this one is upgraded in place."""
+        """Return a string that changes when another MPI is loaded or this one is upgraded."""
         parts = []
         for path in (self.mpirun, self.mpicxx):
             real = path.resolve()
@@ -43,21 +42,20 @@ class SiteMpi:
 
 
 def without(folder: Path, search_path: str) -> str:
-    """A PATH less everything inside `folder` (an activated .venv is not the site)."""
-    inside = folder.resolve()
-    kept = [
+    """Return a PATH without its entries inside `folder`, such as those of an activated .venv."""
+    excluded = folder.resolve()
+    entries = [
         entry
         for entry in search_path.split(os.pathsep)
-        if entry and not Path(entry).resolve().is_relative_to(inside)
+        if entry and not Path(entry).resolve().is_relative_to(excluded)
     ]
-    return os.pathsep.join(kept)
+    return os.pathsep.join(entries)
 
 
 def find(venv: Path, search_path: str) -> tuple[SiteMpi | None, str]:
-    """The site's MPI or None, and a note for the person who waits (empty if there is none)."""
+    """Return the site's MPI installation or None, and a note if an incomplete one was found."""
     path = without(venv, search_path)
-    mpirun = next((found for name in LAUNCHERS if (found := shutil.which(name, path=path))), None)
-    mpicxx = next((found for name in COMPILERS if (found := shutil.which(name, path=path))), None)
+    mpirun, mpicxx = find_executable(LAUNCHERS, path), find_executable(COMPILERS, path)
     if mpirun and mpicxx:
         return SiteMpi(Path(mpirun), Path(mpicxx)), ""
     if mpirun:
@@ -74,13 +72,13 @@ def find(venv: Path, search_path: str) -> tuple[SiteMpi | None, str]:
 
 
 def library_version(text: str) -> str:
-    """The first line of MPI_Get_library_version, less where and by whom it was packaged."""
+    """Extract the MPI library's name and version from the output of MPI_Get_library_version."""
     first = text.strip().splitlines()[0] if text.strip() else ""
     return " ".join(first.split(",")[0].split())
 
 
 def version_of_compiler(mpicxx: Path | str, env: Mapping[str, str]) -> str:
-    """Version of the library that `mpicxx` links.
+    """Compile and run a probe with `mpicxx`; return the version of the MPI library that it links.
 
     Raises:
         SetupError: it does not compile, or what it compiles does not start.
@@ -90,21 +88,21 @@ def version_of_compiler(mpicxx: Path | str, env: Mapping[str, str]) -> str:
         program = source.with_suffix("")
         source.write_text(PROBE)
         for command in ([str(mpicxx), str(source), "-o", str(program)], [str(program)]):
-            done = run_probe(command, env)
-            if done.returncode != 0:
+            result = run_probe(command, env)
+            if result.returncode != 0:
                 raise SetupError(
                     f"{mpicxx} is on PATH but does not work: `{' '.join(command)}` ended with "
-                    f"{done.returncode}:\n{(done.stderr or done.stdout).strip()}\n"
+                    f"{result.returncode}:\n{(result.stderr or result.stdout).strip()}\n"
                     "Repair that MPI, or load another one, or take it off PATH."
                 )
-    return library_version(done.stdout)
+    return library_version(result.stdout)
 
 
 def version_of_mpi4py(python: Path | str, env: Mapping[str, str]) -> str:
-    """Version of the library that mpi4py of `python` loads; empty when it loads none."""
+    """Return the version of the MPI library that mpi4py loads in `python`, or "" if none."""
     code = (
         "import mpi4py; mpi4py.rc.initialize = False\n"
         "from mpi4py import MPI; print(MPI.Get_library_version())"
     )
-    done = run_probe([python, "-c", code], env)
-    return "" if done.returncode else library_version(done.stdout)
+    result = run_probe([python, "-c", code], env)
+    return "" if result.returncode else library_version(result.stdout)
