@@ -1,4 +1,4 @@
-"""A user's own batch policy, from the configuration to a run."""
+"""A user-defined batch policy, from the configuration to a run."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class Doubling:
         self.start, self.every, self.reason = table.batch_global, every, reason
         self.saw: list[Seen] = []
 
-    def decide(self, seen: Seen) -> Decision:
-        self.saw.append(seen)
-        return Decision(self.start * 2 ** (seen.step // self.every), reason=self.reason)
+    def decide(self, observed: Seen) -> Decision:
+        self.saw.append(observed)
+        return Decision(self.start * 2 ** (observed.step // self.every), reason=self.reason)
 
     def state(self) -> State:
         return State()
@@ -37,9 +37,9 @@ class Doubling:
 
 @pytest.fixture(autouse=True)
 def module(monkeypatch) -> None:
-    made = types.ModuleType("users_policies")
-    vars(made).update({"doubling": Doubling, "number": lambda table: 3})
-    monkeypatch.setitem(sys.modules, "users_policies", made)
+    created = types.ModuleType("users_policies")
+    vars(created).update({"doubling": Doubling, "number": lambda table: 3})
+    monkeypatch.setitem(sys.modules, "users_policies", created)
 
 
 def table(name: str, **keys):
@@ -47,13 +47,13 @@ def table(name: str, **keys):
     return TypeAdapter(BatchConfig).validate_python(keys)
 
 
-def test_it_decides_within_the_bounds_and_is_written_down(tmp_path):
+def test_a_custom_policy_is_clamped_and_its_decisions_are_logged(tmp_path):
     batch = {"kind": "users_policies:doubling", "batch_global": 24, "batch_max": 100}
     batch |= {"args": {"every": 20}, "check_every": 10}
     train(TREE | {"batch": batch}, 3, tmp_path / "run")
     steps = [line for line in lines(tmp_path / "run") if line["kind"] == "step"]
-    found = {line["step"]: line["batch_global"] for line in steps}
-    assert (found[20], found[21], found[41]) == (24, 48, 96)
+    result = {line["step"]: line["batch_global"] for line in steps}
+    assert (result[20], result[21], result[41]) == (24, 48, 96)
     assert plan(tmp_path / "run")[-1]["reason"] == "it was time"
     assert table("doubling", args={"every": 1}).build().decide(Seen(9, 0, 0.0, 10, 1)) == Decision(
         100, reason="it was time"
@@ -61,22 +61,22 @@ def test_it_decides_within_the_bounds_and_is_written_down(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("reason", "told"),
+    ("reason", "reasons"),
     [("", ["24 to start with", "", "24 -> 48"]), ("it was time", ["it was time"] * 3)],
 )
-def test_what_repeats_the_run_is_written_down_whatever_it_says(reason, told):
+def test_decisions_needed_for_a_replay_are_always_logged(reason, reasons):
     policy = table("doubling", args={"every": 2, "reason": reason}, goes_by=[])
     measured, clock = Measured(), Clock(10_000, 100_000, None)
     measured.form = "pieces"
-    made, found = control(policy, measured), []
+    created, result = control(policy, measured), []
     for _ in range(3):
-        found.append(made.next(clock).decision)
+        result.append(created.next(clock).decision)
         clock.advance(24, 6)
-    assert [one.reason for one in found] == told
-    assert [one.facts for one in found] == [{"splits": True}, {}, {}]
+    assert [decision.reason for decision in result] == reasons
+    assert [decision.facts for decision in result] == [{"splits": True}, {}, {}]
 
 
-def test_it_sees_what_it_goes_by():
+def test_a_custom_policy_receives_its_inputs():
     assert table("doubling").needs == {"noise", "times"}
     assert table("doubling", goes_by=["oracle"]).needs == {"oracle"}
     with pytest.raises(ValueError, match='"off"'):
@@ -91,6 +91,6 @@ def test_it_sees_what_it_goes_by():
         ("number", {}, r"returned int without decide, state, load_state; it must return"),
     ],
 )
-def test_what_is_wrong(name, keys, wrong):
+def test_invalid_custom_policies_are_rejected(name, keys, wrong):
     with pytest.raises(ConfigError, match=wrong):
         table(name, **keys).build()

@@ -60,8 +60,8 @@ def write_plan(path: Path, decisions: list[tuple[int, int, float]]) -> None:
 def test_measuring_changes_no_bit_of_a_run(tmp_path):
     for measure in ("off", "auto", "on"):
         train(TREE | {"batch": {"batch_global": 24, "measure": measure}}, 3, tmp_path / measure)
-    whole = losses(tmp_path / "off")
-    assert losses(tmp_path / "auto") == losses(tmp_path / "on") == whole
+    reference = losses(tmp_path / "off")
+    assert losses(tmp_path / "auto") == losses(tmp_path / "on") == reference
     assert lines(tmp_path / "auto")[-1]["bs_low"] is not None
     assert lines(tmp_path / "off")[-1]["bs_low"] is None
 
@@ -93,13 +93,13 @@ def test_noise_decides_under_every_exchange(name, tmp_path):
     if name in ("local", "node"):
         tree["sync"] = [RULE]
     nodes = [0, 0, 1, 1] if name == "node" else [0, 1]
-    whole = trained(tree | {"checkpoint": {"every_steps": 91}}, nodes)
-    assert lines(whole.folder)[-1]["bs_low"] >= 1.0
-    assert len({line["batch_global"] for line in plan(whole.folder)}) > 1
-    parts = whole.left_at(91, tmp_path / "parts")
+    reference = trained(tree | {"checkpoint": {"every_steps": 91}}, nodes)
+    assert lines(reference.folder)[-1]["bs_low"] >= 1.0
+    assert len({line["batch_global"] for line in plan(reference.folder)}) > 1
+    parts = reference.left_at(91, tmp_path / "parts")
     train(tree, len(nodes), parts, nodes, resume="auto")
-    assert plan(parts) == plan(whole.folder)
-    assert parameters(parts) == parameters(whole.folder)
+    assert plan(parts) == plan(reference.folder)
+    assert parameters(parts) == parameters(reference.folder)
 
 
 def test_asynchronous_rules_refuse_what_they_cannot_measure(tmp_path):
@@ -193,16 +193,16 @@ def test_divebatch_resizes_by_the_epoch(estimator, tmp_path):
 
 
 @pytest.mark.parametrize("estimator", ["epoch", "oracle"])
-def test_divebatch_measures_no_epoch_that_it_does_not_ask_for(estimator, tmp_path, monkeypatch):
-    taken, asked, phases = [], [], set()
+def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, monkeypatch):
+    n_measured, requested, phases = [], [], set()
     add, census = EpochDiversity.add, trainer_session.measure_diversity
 
     def counted_add(self, sum_sq, samples, mean_grad_P):
-        taken.append(samples)
+        n_measured.append(samples)
         add(self, sum_sq, samples, mean_grad_P)
 
     def counted_census(*args, **options):
-        asked.append(True)
+        requested.append(True)
         return census(*args, **options)
 
     monkeypatch.setattr(Watchdog, "beat", lambda self, step, phase: phases.add(phase))
@@ -213,8 +213,8 @@ def test_divebatch_measures_no_epoch_that_it_does_not_ask_for(estimator, tmp_pat
     tree["train"], tree["lr"] = {"epochs": 5}, {"base": 0.01}  # after 2 the batch is the largest
     train(tree, 2, tmp_path / "run")
     assert [line["samples"] for line in plan(tmp_path / "run")] == [0, 2 * 1438]
-    each = (sum(taken) / 2, len(asked) / 2)
-    assert each == ((1438, 0) if estimator == "epoch" else (0, 1))
+    per_rank = (sum(n_measured) / 2, len(requested) / 2)
+    assert per_rank == ((1438, 0) if estimator == "epoch" else (0, 1))
     assert ("measure" in phases) == (estimator == "oracle"), "a long pass must not seem a stall"
 
 
@@ -230,9 +230,9 @@ def test_the_norm_test_by_single_steps_resumes_bitwise(tmp_path):
     """It looks at the last measured step alone, which is part of a checkpoint."""
     batch = {"kind": "normtest", "variant": "ddp", "eta": 0.3, "batch_global": 16}
     tree = TREE | {"batch": batch | {"batch_max": 96, "check_every": 10, "measure": "on"}}
-    whole = trained(tree | {"checkpoint": {"every_steps": 40}}, [0, 0])
-    assert len({line["batch_global"] for line in plan(whole.folder)}) > 1
-    parts = whole.left_at(40, tmp_path / "parts")
+    reference = trained(tree | {"checkpoint": {"every_steps": 40}}, [0, 0])
+    assert len({line["batch_global"] for line in plan(reference.folder)}) > 1
+    parts = reference.left_at(40, tmp_path / "parts")
     train(tree, 2, parts, resume="auto")
-    assert plan(parts) == plan(whole.folder)
-    assert parameters(parts) == parameters(whole.folder)
+    assert plan(parts) == plan(reference.folder)
+    assert parameters(parts) == parameters(reference.folder)

@@ -55,23 +55,23 @@ def train(tree: dict[str, Any], ranks: int, folder: Path) -> Path:
 
 
 def find(
-    folder: Path, ranks: int, wanted: CalibrationRequest, *overrides: str, step: int | None = None
+    folder: Path, ranks: int, request: CalibrationRequest, *overrides: str, step: int | None = None
 ) -> Calibration:
-    """What all ranks found, which is the same."""
-    loaded, said = load(folder / "config.toml", overrides), []
+    """Run the calibration and return its result, which is identical on all ranks."""
+    loaded, messages = load(folder / "config.toml", overrides), []
     where = folder if step is None else folder / "checkpoints" / folder_name(step)
     try:
-        found = run_threads(
+        result = run_threads(
             ranks,
-            lambda comm: calibrate(World(comm), loaded, where, wanted, said.append),
+            lambda comm: calibrate(World(comm), loaded, where, request, messages.append),
             only_waits=True,
         )
     except RankError as error:
         raise (error.__cause__ or error) from None
-    assert found[0] is not None
-    assert all(other == found[0] for other in found)
-    assert said[-1] == f"written   {folder}/calibration.json"
-    return found[0]
+    assert result[0] is not None
+    assert all(other == result[0] for other in result)
+    assert messages[-1] == f"written   {folder}/calibration.json"
+    return result[0]
 
 
 def files_of(folder: Path) -> dict[str, Any]:
@@ -82,17 +82,17 @@ def files_of(folder: Path) -> dict[str, Any]:
 def test_the_first_branch_is_what_the_run_itself_did(ranks, tmp_path):
     folder = train(DIGITS, ranks, tmp_path / "run")
     before = files_of(folder)
-    found = find(folder, ranks, WANTED, step=32)
-    assert found.branches[0].losses == step_losses(folder)[32:]
-    assert [b.batch_global for b in found.branches] == [16, 32, 64][: len(found.branches)]
-    assert (found.noise is None) == (ranks == 1)
+    result = find(folder, ranks, WANTED, step=32)
+    assert result.branches[0].losses == step_losses(folder)[32:]
+    assert [b.batch_global for b in result.branches] == [16, 32, 64][: len(result.branches)]
+    assert (result.noise is None) == (ranks == 1)
     after = files_of(folder)
     written = json.loads((folder / "calibration.json").read_text())
     del after[f"{folder}/calibration.json"]
     assert after == before
-    assert [b["steps"] for b in written["branches"]] == [32, 16, 8][: len(found.branches)]
-    assert written["critical_batch"] == found.critical_batch
-    assert written["noise_scale_factor"] == found.noise_scale_factor
+    assert [b["steps"] for b in written["branches"]] == [32, 16, 8][: len(result.branches)]
+    assert written["critical_batch"] == result.critical_batch
+    assert written["noise_scale_factor"] == result.noise_scale_factor
     assert len(written["branches"][0]["block_losses"]) == 512 // 64
 
 
@@ -137,7 +137,7 @@ def test_noise_that_costs_too_much_is_measured_less_often(tmp_path, monkeypatch)
 
     monkeypatch.setattr(GradientMeter, "begin", counting)
     find(folder, 2, CalibrationRequest(most=2, samples=96 * 16), step=32)
-    # Seconds are looked at after 50 steps, which are heard one step late.
+    # Seconds are looked at after 50 steps, which are all-reduced one step late.
     assert measured.count(16) / 2 == pytest.approx(51, abs=1), "of 96 steps"
 
 
@@ -153,11 +153,11 @@ def test_the_critical_batch_of_a_known_problem_is_found(tmp_path):
         "record": {"progress": "none"},
     }
     folder = train(tree, 1, tmp_path / "run")
-    wanted = CalibrationRequest(most=16, samples=10 * 128, tolerance=Tolerance(0.5))
-    found = find(folder, 1, wanted, "batch.measure=on")
-    assert (found.critical_batch, found.too_large, found.bound) == (32, 64, "found")
-    assert [branch.lr for branch in found.branches] == [8 * lr * k for k in (1, 2, 4, 8)]
-    assert found.noise is not None
+    request = CalibrationRequest(most=16, samples=10 * 128, tolerance=Tolerance(0.5))
+    result = find(folder, 1, request, "batch.measure=on")
+    assert (result.critical_batch, result.too_large, result.bound) == (32, 64, "found")
+    assert [branch.lr for branch in result.branches] == [8 * lr * k for k in (1, 2, 4, 8)]
+    assert result.noise is not None
 
 
 def test_an_adaptive_run_branches_from_the_batch_it_has_come_to(tmp_path):
@@ -166,23 +166,23 @@ def test_an_adaptive_run_branches_from_the_batch_it_has_come_to(tmp_path):
     lines = [json.loads(line) for line in (folder / "batch_plan.jsonl").read_text().splitlines()]
     now = [line["batch_global"] for line in lines if line["step"] < 32][-1]
     assert now > 16
-    found = find(folder, 2, CalibrationRequest(most=2, samples=512), step=32)
-    assert found.branches[0].batch_global == now
+    result = find(folder, 2, CalibrationRequest(most=2, samples=512), step=32)
+    assert result.branches[0].batch_global == now
     recorded = step_losses(folder)[32:]
-    assert found.branches[0].losses[0] == recorded[0]
+    assert result.branches[0].losses[0] == recorded[0]
 
 
-def test_replicas_that_meet_are_calibrated_and_others_refused(tmp_path, monkeypatch):
+def test_synchronizing_replicas_are_calibrated_and_others_refused(tmp_path, monkeypatch):
     tree = DIGITS | {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 4}]}
     folder = train(tree, 2, tmp_path / "meet")
-    found = find(folder, 2, WANTED, step=32)
-    assert found.branches[0].losses[0] > found.branches[0].losses[-1]
+    result = find(folder, 2, WANTED, step=32)
+    assert result.branches[0].losses[0] > result.branches[0].losses[-1]
 
-    said: list[str] = []  # asked to stop in the second branch, they do so too
-    monkeypatch.setattr(StopRequest, "poll", lambda *_: float(len(said) > 3))
+    messages: list[str] = []  # asked to stop in the second branch, they do so too
+    monkeypatch.setattr(StopRequest, "poll", lambda *_: float(len(messages) > 3))
     where, loaded = folder / "checkpoints" / folder_name(32), load(folder / "config.toml", [])
     stopped = run_threads(
-        2, lambda comm: calibrate(World(comm), loaded, where, WANTED, said.append)
+        2, lambda comm: calibrate(World(comm), loaded, where, WANTED, messages.append)
     )
     assert stopped == [None, None]
 
@@ -191,7 +191,7 @@ def test_replicas_that_meet_are_calibrated_and_others_refused(tmp_path, monkeypa
         find(train(tree, 2, tmp_path / "apart"), 2, CalibrationRequest(most=2))
 
 
-def test_what_does_not_fit_is_refused(tmp_path):
+def test_invalid_requests_are_rejected(tmp_path):
     tree = DIGITS | {"lr": {"base": 0.02, "schedule": "cosine"}}
     folder = train(tree, 1, tmp_path / "run")
     with pytest.raises(UsageError, match="schedule of .* ends 0 samples after this checkpoint"):
@@ -212,16 +212,16 @@ def test_what_does_not_fit_is_refused(tmp_path):
     for given_text in ("0", "-1", "x", "nan", "inf%"):
         with pytest.raises(UsageError, match="--tolerance"):
             Tolerance.parse(given_text)
-    for most in (0, 1, 3):
+    for limit in (0, 1, 3):
         with pytest.raises(UsageError, match="power of two"):
-            CalibrationRequest(most=most)
+            CalibrationRequest(most=limit)
 
 
 def test_a_length_that_is_not_given_is_whole_blocks():
-    wanted = CalibrationRequest(most=4)
-    assert wanted.samples_for(16, 10_000, math.inf) == 5056  # half an epoch, in blocks of 64
-    assert wanted.samples_for(100, 1000, math.inf) == 3200  # 8 blocks of 400
-    assert wanted.samples_for(100, 1000, 1999.0) == 1600
+    request = CalibrationRequest(most=4)
+    assert request.samples_for(16, 10_000, math.inf) == 5056  # half an epoch, in blocks of 64
+    assert request.samples_for(100, 1000, math.inf) == 3200  # 8 blocks of 400
+    assert request.samples_for(100, 1000, 1999.0) == 1600
 
 
 def test_tolerances():
@@ -232,7 +232,7 @@ def test_tolerances():
     assert (str(Tolerance.parse("5%")), str(Tolerance(0.01))) == ("5%", "0.01")
 
 
-def test_factors_of_the_step_size():
+def test_learning_rate_factors():
     assert [lr_factor("linear", k, 8, None) for k in (1, 4)] == [1.0, 4.0]
     assert [lr_factor("sqrt", k, 8, None) for k in (1, 4)] == [1.0, 2.0]
     assert [lr_factor("none", k, 8, None) for k in (1, 4)] == [1.0, 1.0]
@@ -250,8 +250,8 @@ def test_blocks_share_out_the_loss(sizes, block):
     lengths = [min(block, total - start) for start in range(0, total, block)]
     assert len(means) == len(lengths)
     assert np.dot(means, lengths) == pytest.approx(loss_T.sum())
-    each = np.repeat(np.arange(1.0, len(sizes) + 1), sizes)
-    expected = [each[start : start + block].mean() for start in range(0, total, block)]
+    per_item = np.repeat(np.arange(1.0, len(sizes) + 1), sizes)
+    expected = [per_item[start : start + block].mean() for start in range(0, total, block)]
     assert means == pytest.approx(expected)
 
 
@@ -268,13 +268,13 @@ def test_the_average_starts_at_the_first_block():
         ([1.0, math.inf], 32, 16, "less than twice", "batch.noise_scale_factor = 0.16  # or less"),
     ],
 )
-def test_what_is_said_and_written(losses, too_large, critical, bound, line):
+def test_report_text_and_json(losses, too_large, critical, bound, line):
     branches = [
         Branch(16 * 2**at, 0.1, [loss], [loss], loss, None) for at, loss in enumerate(losses)
     ]
-    found = Calibration("run", 3, 1, 256, "linear", "0.01", branches, too_large, NOISE)
-    assert (found.critical_batch, found.bound) == (critical, bound)
-    assert found.lines()[-1] == f"config    {line}"
-    content = json.loads(found.to_json())
+    result = Calibration("run", 3, 1, 256, "linear", "0.01", branches, too_large, NOISE)
+    assert (result.critical_batch, result.bound) == (critical, bound)
+    assert result.lines()[-1] == f"config    {line}"
+    content = json.loads(result.to_json())
     assert content["branches"][-1]["loss"] == (losses[-1] if math.isfinite(losses[-1]) else None)
     assert content["noise"]["b_s"] == 101.0

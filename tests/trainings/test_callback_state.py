@@ -206,7 +206,9 @@ def fit(comm, out, case, stop_at=None, *, seen=None, stream=False, epochs=3, **o
     seen, batches = [] if seen is None else seen, itertools.count(1)
 
     def on_train_batch_end(trainer, *_):
-        rates = [group["lr"] for one in trainer.optimizers for group in one.param_groups]
+        rates = [
+            group["lr"] for optimizer in trainer.optimizers for group in optimizer.param_groups
+        ]
         logged = {name: value.item() for name, value in trainer.callback_metrics.items()}
         logger_step = trainer.fit_loop.epoch_loop._batches_that_stepped
         seen.append((trainer.current_epoch, trainer.global_step, logger_step, rates, logged))
@@ -228,13 +230,13 @@ def fit(comm, out, case, stop_at=None, *, seen=None, stream=False, epochs=3, **o
 
 def assert_resumes_exactly(train, folder, stops, *args, **options):
     """One run takes all the stops, and is started once more when it is complete."""
-    whole, parts, out = [], [], folder / "parts"
-    end = run(train, folder / "whole", *args, seen=whole, **options)
+    reference, parts, out = [], [], folder / "parts"
+    end = run(train, folder / "whole", *args, seen=reference, **options)
     for stop_at in stops:
         assert run(train, out, *args, stop_at, seen=parts, **options) is None
     for _ in range(2):
         resumed = run(train, out, *args, seen=parts, **options)
-        assert parts == whole
+        assert parts == reference
         assert resumed == end
     assert read_warnings(out) == []
 
@@ -275,23 +277,26 @@ def test_the_average_is_stored_and_the_model_only_once(tmp_path):
 
 @NEEDS["lightning"]
 def test_model_checkpoint_keeps_its_best_and_the_timer_its_time(tmp_path):
-    made = []
+    created = []
 
     def case(L, Base):
         class Module(Base):
             def validation_step(self, batch, number):
                 self.log("held_out", float(self.current_epoch))
 
-        made[:] = L.callbacks.ModelCheckpoint(monitor="held_out"), L.callbacks.Timer({"hours": 1})
-        made[1]._offset = offsets.pop()
-        return Module(), made
+        created[:] = (
+            L.callbacks.ModelCheckpoint(monitor="held_out"),
+            L.callbacks.Timer({"hours": 1}),
+        )
+        created[1]._offset = offsets.pop()
+        return Module(), created
 
     offsets, options = [0, 1000], {"logger": True, "enable_checkpointing": True}
     run(fit, tmp_path / "run", case, 6, **options)
     run(fit, tmp_path / "run", case, **options)
-    assert made[0].best_model_score == 0
-    assert made[0].best_model_path.endswith("epoch=0-step=4.ckpt")
-    assert made[1].time_elapsed() > 1000
+    assert created[0].best_model_score == 0
+    assert created[0].best_model_path.endswith("epoch=0-step=4.ckpt")
+    assert created[1].time_elapsed() > 1000
 
 
 @NEEDS["lightning"]
@@ -337,11 +342,11 @@ def test_a_hook_that_stores_an_object_is_refused_at_the_first_batch(tmp_path):
 
         return Base(), [Keeps()]
 
-    seen = []
+    observed = []
     with pytest.raises(RankError, match="Meter") as caught:
-        run(fit, tmp_path / "run", case, seen=seen)
+        run(fit, tmp_path / "run", case, seen=observed)
     assert isinstance(caught.value.__cause__, UsageError)
-    assert len(seen) == 1
+    assert len(observed) == 1
 
 
 @NEEDS["lightning"]

@@ -1,4 +1,4 @@
-"""Accelerate, Lightning and the Hugging Face Trainer, stopped anywhere, end with the same bits.
+"""Accelerate, Lightning and the Hugging Face Trainer resume bitwise from any step.
 
 Each where it is installed: `pip install accelerate lightning transformers`.
 """
@@ -53,8 +53,8 @@ def stop(comm) -> None:
     script_on(comm).tracking._keeper.stop._stop_file_seen = True  # it is looked for every 2 s
 
 
-def lightning(comm, out, stop_at=None, *, epochs=2, **more):
-    """What its steps saw and said, and how it ended; stopped after `stop_at` of them."""
+def lightning(comm, out, stop_at=None, *, epochs=2, **extra):
+    """Fit with Lightning, stopping after `stop_at` steps; return the steps and final state."""
     import lightning as L
 
     from hpctrain.callbacks.lightning import Track
@@ -87,14 +87,14 @@ def lightning(comm, out, stop_at=None, *, epochs=2, **more):
     trainer = L.Trainer(
         max_epochs=epochs, accelerator="cpu", devices=1, callbacks=[Track(out=out, comm=comm)],
         logger=False, enable_checkpointing=False, enable_progress_bar=False,
-        enable_model_summary=False, default_root_dir=out.parent, **more,
+        enable_model_summary=False, default_root_dir=out.parent, **extra,
     )  # fmt: skip
     trainer.fit(module, DataLoader(Noisy(18), 4, shuffle=True), DataLoader(Noisy(4), 4))
     return steps, [p.tolist() for p in module.parameters()]
 
 
-def transformers(comm, out, stop_at=None, *, epochs=2, goes_on=True, **more):
-    """Likewise."""
+def transformers(comm, out, stop_at=None, *, epochs=2, goes_on=True, **extra):
+    """Do the same as `lightning`, with the Hugging Face Trainer."""
     import transformers as hf
 
     from hpctrain.callbacks.transformers import track
@@ -118,7 +118,7 @@ def transformers(comm, out, stop_at=None, *, epochs=2, goes_on=True, **more):
     args = hf.TrainingArguments(
         str(out.parent / "hf"), num_train_epochs=epochs, per_device_train_batch_size=4,
         learning_rate=0.02, logging_steps=2, save_strategy="no", use_cpu=True, report_to=[],
-        disable_tqdm=True, **more,
+        disable_tqdm=True, **extra,
     )  # fmt: skip
     trainer = hf.Trainer(
         model, args, train_dataset=Noisy(18), data_collator=lambda rows: {"x": torch.stack(rows)}
@@ -128,10 +128,10 @@ def transformers(comm, out, stop_at=None, *, epochs=2, goes_on=True, **more):
     return steps, [p.tolist() for p in model.parameters()]
 
 
-def run(fit, *args, **more):
+def run(fit, *args, **extra):
     """On one rank; None where it was stopped."""
     try:
-        return run_threads(1, lambda comm: fit(comm, *args, **more))[0]
+        return run_threads(1, lambda comm: fit(comm, *args, **extra))[0]
     except RankError as error:
         if isinstance(error.__cause__, SystemExit) and error.__cause__.code == EXIT_STOPPED:
             return None
@@ -142,10 +142,10 @@ FITS = [pytest.param(fit, marks=NEEDS[fit.__name__]) for fit in (lightning, tran
 
 
 @pytest.mark.parametrize(
-    ("fit", "more"),
+    ("fit", "extra"),
     [
-        pytest.param(fit, more, marks=NEEDS[fit.__name__], id=f"{fit.__name__}-{len(more)}")
-        for fit, more in [
+        pytest.param(fit, extra, marks=NEEDS[fit.__name__], id=f"{fit.__name__}-{len(extra)}")
+        for fit, extra in [
             (lightning, {}),
             (lightning, {"accumulate_grad_batches": 2, "val_check_interval": 2}),
             (transformers, {}),
@@ -153,19 +153,19 @@ FITS = [pytest.param(fit, marks=NEEDS[fit.__name__]) for fit in (lightning, tran
         ]
     ],
 )
-def test_stopped_at_any_step_it_ends_with_the_same_bits(fit, more, tmp_path):
-    steps, end = run(fit, tmp_path / "whole", **more)
+def test_a_resume_from_any_step_is_bitwise_identical(fit, extra, tmp_path):
+    steps, end = run(fit, tmp_path / "whole", **extra)
     assert len(steps) == 10
     for stop_at in range(1, 9):
-        assert run(fit, tmp_path / str(stop_at), stop_at, **more) is None
-        rest, rest_end = run(fit, tmp_path / str(stop_at), **more)
+        assert run(fit, tmp_path / str(stop_at), stop_at, **extra) is None
+        rest, rest_end = run(fit, tmp_path / str(stop_at), **extra)
         assert rest == steps[len(steps) - len(rest) :], stop_at
         assert rest_end == end, stop_at
         assert len(rest) <= len(steps) - stop_at
 
 
 @pytest.mark.parametrize("fit", FITS)
-def test_it_has_a_record_and_is_complete_when_it_ended(fit, tmp_path):
+def test_a_finished_fit_has_metrics_and_is_complete(fit, tmp_path):
     steps, end = run(fit, tmp_path / "run")
     lines = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").open()]
     last = [line for line in lines if line["kind"] == "step"][-1]
@@ -173,21 +173,21 @@ def test_it_has_a_record_and_is_complete_when_it_ended(fit, tmp_path):
     assert min(loss for *_, loss in steps) <= last["loss"] <= max(loss for *_, loss in steps)
     assert "complete" in status(tmp_path / "run")
     assert run(fit, tmp_path / "run") == ([], end)
-    more, _ = run(fit, tmp_path / "run", epochs=3)
-    assert [step[0] for step in more] == pytest.approx([2] * 5, abs=0.99)
+    extra, _ = run(fit, tmp_path / "run", epochs=3)
+    assert [step[0] for step in extra] == pytest.approx([2] * 5, abs=0.99)
 
 
 @NEEDS["lightning"]
-def test_lightning_does_not_doubt_the_place_in_the_data(tmp_path):
+def test_lightning_does_not_warn_about_the_loader_position(tmp_path):
     assert run(lightning, tmp_path / "run", 3) is None
-    with warnings.catch_warnings(record=True) as heard:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         run(lightning, tmp_path / "run")
-    assert not [one for one in heard if "not resumable" in str(one.message)]
+    assert not [item for item in caught if "not resumable" in str(item.message)]
 
 
 @NEEDS["transformers"]
-def test_a_trainer_that_begins_elsewhere_is_told(tmp_path):
+def test_a_trainer_that_starts_at_another_step_is_reported(tmp_path):
     assert run(transformers, tmp_path / "run", 3) is None
     with pytest.raises(RankError, match=r"resume_from_checkpoint=track\(trainer\)") as caught:
         run(transformers, tmp_path / "run", goes_on=False)
@@ -312,14 +312,16 @@ def test_two_ranks_stopped_by_a_signal(name, run_ranks, tmp_path):
         command = ("run", "--ddp", "--out", out, tmp_path / "train.py", f"{out}-seen", stop_at)
         return run_ranks(2, "-m", "hpctrain", *command, env={"ACCELERATE_USE_CPU": "true"})
 
-    whole = start("whole")
-    assert whole.returncode == 0, whole.stderr
+    reference = start("whole")
+    assert reference.returncode == 0, reference.stderr
     stopped = start("parts", stop_at)
     assert stopped.returncode == EXIT_STOPPED, stopped.stderr
     ended = start("parts")
     assert ended.returncode == 0, ended.stderr
-    assert "hpctrain: warning" not in whole.stderr + stopped.stderr + ended.stderr
+    assert "hpctrain: warning" not in reference.stderr + stopped.stderr + ended.stderr
     for rank in range(2):
-        parts, whole = (Path(f"{tmp_path / n}-seen.{rank}").read_text() for n in ("parts", "whole"))
-        assert parts == whole, f"stopped after {stop_at} batches"
+        parts, reference = (
+            Path(f"{tmp_path / n}-seen.{rank}").read_text() for n in ("parts", "whole")
+        )
+        assert parts == reference, f"stopped after {stop_at} batches"
     assert "complete (attempt 2)" in status(tmp_path / "parts")

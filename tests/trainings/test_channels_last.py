@@ -1,4 +1,4 @@
-"""Weights in channels-last keep their order, and whatever lies beside them follows it."""
+"""Channels-last weights keep their memory format, and gradients and optimizer state follow it."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def net(spec=None, *, last):
 
 
 def train(folder, case, *, last, steps=6, device="cpu"):
-    """Two ranks, which go on from what the folder holds; the weights at the end."""
+    """Train on two ranks, resuming from the folder; return the final weights."""
     tree = {
         "data": {"kind": "digits"},
         "model": {"kind": ordered},
@@ -90,29 +90,29 @@ def quick_and_as_with_mpi(monkeypatch):
     ],
 )
 def test_weights_and_gradients_keep_their_strides(layer, order):
-    given = layer.to(memory_format=order)
-    flat = FlatModel(copy.deepcopy(given))
-    images = torch.randn(2, given.in_channels, *[5] * len(given.kernel_size))
-    outputs = [module(images) for module in (given, flat.module)]
+    source = layer.to(memory_format=order)
+    flat = FlatModel(copy.deepcopy(source))
+    images = torch.randn(2, source.in_channels, *[5] * len(source.kernel_size))
+    outputs = [module(images) for module in (source, flat.module)]
     sum(output.square().sum() for output in outputs).backward()
     weight = flat.module.weight
-    assert weight.stride() == weight.grad.stride() == given.weight.stride()
+    assert weight.stride() == weight.grad.stride() == source.weight.stride()
     assert outputs[0].stride() == outputs[1].stride()
-    assert torch.equal(flat.views(flat.params_P)[0], given.weight)
-    assert torch.equal(flat.views(flat.grads_P)[0], given.weight.grad)
+    assert torch.equal(flat.views(flat.params_P)[0], source.weight)
+    assert torch.equal(flat.views(flat.grads_P)[0], source.weight.grad)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_run_goes_on_in_the_order_that_it_began_with(case, tmp_path):
-    whole = {last: train(tmp_path / f"whole-{last}", case, last=last) for last in (True, False)}
-    for last, expected in whole.items():
+def test_a_resumed_run_keeps_its_memory_format(case, tmp_path):
+    reference = {last: train(tmp_path / f"whole-{last}", case, last=last) for last in (True, False)}
+    for last, expected in reference.items():
         folder = tmp_path / f"broken-{last}"
         train(folder, case, last=last, steps=3)
         torch.testing.assert_close(train(folder, case, last=not last), expected, rtol=0, atol=0)
         state = json.loads((folder / "checkpoints/step-00000006/state.json").read_text())
         assert state["format"] == (2 if last else 1)
     if case in AS_IN_ANY_ORDER:
-        torch.testing.assert_close(whole[True], whole[False], rtol=1e-4, atol=1e-5)
+        torch.testing.assert_close(reference[True], reference[False], rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("case", ["sharded", "fused", "topk"])
@@ -122,8 +122,8 @@ def test_a_run_goes_from_the_gpu_to_the_cpu_and_back(case, tmp_path, monkeypatch
         train(tmp_path / "run", case, last=True, steps=2, device="cuda")
     train(tmp_path / "run", case, last=True, steps=4)
     with one_gpu(monkeypatch):
-        found = train(tmp_path / "run", case, last=True, device="cuda")
-    torch.testing.assert_close(found, expected, rtol=1e-3, atol=1e-4)
+        result = train(tmp_path / "run", case, last=True, device="cuda")
+    torch.testing.assert_close(result, expected, rtol=1e-3, atol=1e-4)
 
 
 def step(model, optimizer, seed):
@@ -133,88 +133,88 @@ def step(model, optimizer, seed):
     optimizer.step()
 
 
-def begun(*, last):
+def started_training(*, last):
     torch.manual_seed(0)
     model = net(last=last)
     return model, torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9, fused=True)
 
 
-def own_loop(door, folder, steps, *, last):
+def custom_loop(entry_point, folder, steps, *, last):
     def rank_program(comm):
-        model, optimizer = begun(last=last)
-        if door is None:
+        model, optimizer = started_training(last=last)
+        if entry_point is None:
             sync = track(model, optimizer, out=folder, comm=comm)
         else:
-            sync = door[0](model, optimizer, door[1], comm=comm)
+            sync = entry_point[0](model, optimizer, entry_point[1], comm=comm)
             sync.track(out=folder)
         with sync:
             for number in sync.steps(steps):
                 step(model, optimizer, 2 * number + comm.rank)
         return model.state_dict()
 
-    return run_threads(1 if door is None else 2, rank_program, only_waits=True)[0]
+    return run_threads(1 if entry_point is None else 2, rank_program, only_waits=True)[0]
 
 
 @pytest.mark.parametrize("last", [True, False])
 @pytest.mark.parametrize(
-    "door",
+    "entry_point",
     [None, (attach, Topk(gives="gradient", **SPARSE)), (reconcile, Elastic(every=3))],
     ids=["track", "attach", "reconcile"],
 )
-def test_a_fused_optimizer_goes_on_with_the_moments_of_its_entries(door, last, tmp_path):
-    expected = own_loop(door, tmp_path / "whole", 8, last=last)
-    own_loop(door, tmp_path / "broken", 3, last=last)
-    own_loop(door, tmp_path / "broken", 6, last=last)
-    found = own_loop(door, tmp_path / "broken", 8, last=not last)
-    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
+def test_a_fused_optimizer_resumes_with_each_elements_moments(entry_point, last, tmp_path):
+    expected = custom_loop(entry_point, tmp_path / "whole", 8, last=last)
+    custom_loop(entry_point, tmp_path / "broken", 3, last=last)
+    custom_loop(entry_point, tmp_path / "broken", 6, last=last)
+    result = custom_loop(entry_point, tmp_path / "broken", 8, last=not last)
+    torch.testing.assert_close(result, expected, rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize("when", ["before", "after", "on rank 0", "broadcast"])
-@pytest.mark.parametrize("door", [(attach, Dense()), (reconcile, Average(every=1))])
-def test_a_state_that_the_script_loads_itself_follows_the_weights(door, when):
-    model, optimizer = begun(last=False)
+@pytest.mark.parametrize("entry_point", [(attach, Dense()), (reconcile, Average(every=1))])
+def test_a_state_that_the_script_loads_itself_follows_the_weights(entry_point, when):
+    model, optimizer = started_training(last=False)
     step(model, optimizer, 0)
     weights, memory = copy.deepcopy((model.state_dict(), optimizer.state_dict()))
     step(model, optimizer, 1)
 
     def rank_program(comm):
-        own, own_optimizer = begun(last=True)
-        own.load_state_dict(weights)
+        script_model, script_optimizer = started_training(last=True)
+        script_model.load_state_dict(weights)
         if when == "before" or (when == "on rank 0" and comm.rank == 0):
-            own_optimizer.load_state_dict(copy.deepcopy(memory))
-        with door[0](own, own_optimizer, door[1], comm=comm) as sync:
+            script_optimizer.load_state_dict(copy.deepcopy(memory))
+        with entry_point[0](script_model, script_optimizer, entry_point[1], comm=comm) as sync:
             if when == "after" or (when == "broadcast" and comm.rank == 0):
-                own_optimizer.load_state_dict(copy.deepcopy(memory))
+                script_optimizer.load_state_dict(copy.deepcopy(memory))
             if when == "broadcast":
-                sync.broadcast(own_optimizer)
-            step(own, own_optimizer, 1)
-        return own.state_dict()
+                sync.broadcast(script_optimizer)
+            step(script_model, script_optimizer, 1)
+        return script_model.state_dict()
 
-    for found in run_threads(2, rank_program, only_waits=True):
-        torch.testing.assert_close(found, model.state_dict())
+    for result in run_threads(2, rank_program, only_waits=True):
+        torch.testing.assert_close(result, model.state_dict())
 
 
-@pytest.mark.parametrize("door", [(attach, Dense()), (reconcile, Average(every=1))])
-def test_all_ranks_take_the_order_of_rank_0(door):
-    model, optimizer = begun(last=False)
+@pytest.mark.parametrize("entry_point", [(attach, Dense()), (reconcile, Average(every=1))])
+def test_all_ranks_take_the_memory_format_of_rank_0(entry_point):
+    model, optimizer = started_training(last=False)
     step(model, optimizer, 0)
 
     def rank_program(comm):
-        own, own_optimizer = begun(last=comm.rank == 0)
-        with door[0](own, own_optimizer, door[1], comm=comm):
-            step(own, own_optimizer, 0)
-        return own.state_dict()
+        script_model, script_optimizer = started_training(last=comm.rank == 0)
+        with entry_point[0](script_model, script_optimizer, entry_point[1], comm=comm):
+            step(script_model, script_optimizer, 0)
+        return script_model.state_dict()
 
-    for found in run_threads(2, rank_program, only_waits=True):
-        assert found["2.weight"].is_contiguous(memory_format=LAST)
-        torch.testing.assert_close(found, model.state_dict())
+    for result in run_threads(2, rank_program, only_waits=True):
+        assert result["2.weight"].is_contiguous(memory_format=LAST)
+        torch.testing.assert_close(result, model.state_dict())
 
 
-def test_what_waits_stays_with_its_entries_when_a_layer_is_unfrozen():
-    """Plain SGD without new gradients sends what waited: in the end all has come, as if dense."""
+def test_residuals_stay_with_their_elements_when_a_layer_is_unfrozen():
+    """Plain SGD without new gradients drains the residuals, and so ends as if dense."""
 
     def rank_program(comm, exchange):
-        model, _ = begun(last=True)
+        model, _ = started_training(last=True)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         pulls = [torch.randn(p.shape) for p in model.parameters()]
         model[0].requires_grad_(False)
@@ -228,6 +228,6 @@ def test_what_waits_stays_with_its_entries_when_a_layer_is_unfrozen():
         return model.state_dict()
 
     sparse = Topk(gives="gradient", **SPARSE)
-    (found,) = run_threads(1, lambda comm: rank_program(comm, sparse), only_waits=True)
+    (result,) = run_threads(1, lambda comm: rank_program(comm, sparse), only_waits=True)
     (expected,) = run_threads(1, lambda comm: rank_program(comm, Dense()), only_waits=True)
-    torch.testing.assert_close(found, expected, rtol=0, atol=0.01)  # entries travel in 16 bits
+    torch.testing.assert_close(result, expected, rtol=0, atol=0.01)  # entries travel in 16 bits

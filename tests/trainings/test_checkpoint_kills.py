@@ -1,4 +1,4 @@
-"""Saves that are killed at any moment, or fail in the system itself: a good checkpoint stays."""
+"""A valid checkpoint survives when a write is killed at any moment or hits a system error."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ while kills < 40 or kills_within < 10 or last < 5:
 
 
 def test_killed_before_every_single_file_operation(tmp_path):
-    """The same, exhaustively: SIGKILL at the n-th file operation of a save, for every n."""
+    """Send SIGKILL at the n-th file operation of a checkpoint write, for every n."""
     done = run_python(
         SAVER
         + """

@@ -26,13 +26,13 @@ def test_the_residual_follows_clip_norm(tmp_path, monkeypatch):
         "optimiser": {"clip_norm": LIMIT},
         "checkpoint": {"every_steps": 2},
     }
-    whole = trained(tree, [0, 0])
+    reference = trained(tree, [0, 0])
     straight = sorted(factors)
     assert len(straight) == 2 * 4
     assert 0 < straight[0] < 100 * LIMIT
 
     factors.clear()
-    options = Options(out=whole.left_at(2, tmp_path / "run"), resume="auto")
+    options = Options(out=reference.left_at(2, tmp_path / "run"), resume="auto")
     config = from_mapping(tree)
     run_threads(2, lambda comm: run_on(World(comm), config, options))
     assert len(factors) == 2 * 2

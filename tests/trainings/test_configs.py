@@ -18,7 +18,7 @@ from hpctrain.transport.threads import run_threads
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIGS = sorted((ROOT / "configs").glob("*.toml"))
-OWN_DATA = {"digits", "synthetic"}
+BUILTIN_DATA = {"digits", "synthetic"}
 
 
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda path: path.stem)
@@ -38,13 +38,13 @@ def test_config_trains_three_steps(path, tmp_path, request):
     if run.data.kind == "cifar-binary":  # to unpack the real set takes ten seconds
         write_cifar(tmp_path, records_per_file=40, train_files=5)
         overrides += [f"data.root={tmp_path}", "data.records_per_file=40"]
-    elif run.data.kind not in OWN_DATA:
+    elif run.data.kind not in BUILTIN_DATA:
         overrides.append(f"data.root={request.getfixturevalue('data_root')}")
     if getattr(run.data, "tokenizer", None):
         overrides += overrides_for(save_tiny_model(tmp_path / "tiny"))
-    whole = load(path, overrides)
-    train = whole.run.train.model_copy(update={"epochs": None, "steps": 3})
-    loaded = replace(whole, run=whole.run.model_copy(update={"train": train}))
+    reference = load(path, overrides)
+    train = reference.run.train.model_copy(update={"epochs": None, "steps": 3})
+    loaded = replace(reference, run=reference.run.model_copy(update={"train": train}))
     outcomes = run_threads(
         2, lambda comm: run_on(World(comm), loaded, Options(out=tmp_path / "run"))
     )
@@ -53,5 +53,7 @@ def test_config_trains_three_steps(path, tmp_path, request):
     assert all(outcome.step == 3 or (own_pace and outcome.step > 3) for outcome in outcomes)
     lines = [json.loads(line) for line in (tmp_path / "run/metrics.jsonl").read_text().splitlines()]
     losses = [line["loss"] for line in lines if line["kind"] == "step"]
-    assert len(losses) == 3 or (run.sync and losses)  # replicas hear from each other now and then
+    assert len(losses) == 3 or (
+        run.sync and losses
+    )  # replicas all-reduce their progress only now and then
     assert all(math.isfinite(loss) for loss in losses)

@@ -1,4 +1,4 @@
-"""Loops with several loaders, parts or phases go on where they were stopped."""
+"""Custom loops with several loaders, parts or phases resume where they were stopped."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 class Script:
-    """What a loop notes, and a request to stop that comes when it has noted so much."""
+    """Records a loop's events, and requests a stop after a given number of them."""
 
     def __init__(self, comm, out: Path, stop_at: int | None) -> None:
         torch.manual_seed(0)
@@ -36,8 +36,8 @@ class Script:
     def track(self, **loaders) -> None:
         self.sync.track(out=self.out, every=1000, **loaders)
 
-    def note(self, *what) -> None:
-        self.noted.append(what)
+    def note(self, *event) -> None:
+        self.noted.append(event)
         if len(self.noted) == self.stop_at:
             self.sync._script.tracking._keeper.stop._stop_file_seen = True
 
@@ -53,7 +53,7 @@ class Script:
 
 
 def run(loop: Callable[[Script], None], out: Path, stop_at: int | None = None) -> tuple:
-    """What rank 0 of 2 noted, and its weights at the end."""
+    """Run a loop on two ranks; return rank 0's events and final weights."""
     scripts = []
 
     def rank_program(comm):
@@ -73,13 +73,13 @@ def run(loop: Callable[[Script], None], out: Path, stop_at: int | None = None) -
     return first.noted, [p.tolist() for p in first.model.parameters()]
 
 
-def goes_on(loop: Callable[[Script], None], folder: Path, stop_at: int) -> None:
-    """Stopped once and started again, it does what it does in one go."""
+def assert_resumes(loop: Callable[[Script], None], folder: Path, stop_at: int) -> None:
+    """Check that a loop that is stopped once and resumed matches an uninterrupted one."""
     noted, weights = run(loop, folder / "whole")
     first, _ = run(loop, folder / "parts", stop_at)
-    rest, found = run(loop, folder / "parts")
+    rest, result = run(loop, folder / "parts")
     assert first + rest == noted
-    assert found == weights
+    assert result == weights
 
 
 def side_by_side(script: Script) -> None:
@@ -224,8 +224,8 @@ def a_critic(script: Script) -> None:
         *((steps_in_epochs, stop_at) for stop_at in (5, 6, 15)),
     ],
 )
-def test_several_loops_go_on_each_where_it_was(tmp_path, loop, stop_at):
-    goes_on(loop, tmp_path, stop_at)
+def test_several_loops_each_resume_at_their_position(tmp_path, loop, stop_at):
+    assert_resumes(loop, tmp_path, stop_at)
 
 
 @pytest.mark.parametrize(
@@ -239,12 +239,12 @@ def test_several_loops_go_on_each_where_it_was(tmp_path, loop, stop_at):
     ],
 )
 def test_several_loaders_stay_together(tmp_path, loop, stop_at):
-    goes_on(loop, tmp_path, stop_at)
+    assert_resumes(loop, tmp_path, stop_at)
 
 
 @pytest.mark.parametrize("stop_at", [4, 6])
-def test_it_stops_where_no_gradient_waits(tmp_path, stop_at):
-    goes_on(gathering, tmp_path, stop_at)
+def test_it_stops_only_when_no_gradient_is_pending(tmp_path, stop_at):
+    assert_resumes(gathering, tmp_path, stop_at)
 
 
 def test_a_folder_that_knows_a_single_loop_is_continued():

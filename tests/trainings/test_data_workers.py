@@ -1,4 +1,4 @@
-"""Processes that read items: the same bits whatever their number, also after a resume."""
+"""Data worker processes give bitwise identical results for any count, also after a resume."""
 
 from __future__ import annotations
 
@@ -69,14 +69,14 @@ def train(folder, workers, steps, resume="never"):
     return losses(folder)
 
 
-def test_the_same_bits_with_one_and_three_workers_and_resumed(tmp_path):
+def test_results_are_bitwise_identical_with_one_and_three_workers_and_resumed(tmp_path):
     expected = train(tmp_path / "one", 1, 9)
     assert len(set(expected.values())) == 9
     train(tmp_path / "three", 3, 4)
     assert train(tmp_path / "three", 3, 9, "auto") == expected
 
 
-def test_what_goes_wrong_in_a_worker_is_told():
+def test_worker_errors_are_reported():
     data = load(CustomData(**source(1, bad=7)))
     try:
         rows = np.concatenate([data.train.rows, data.test.rows])
@@ -105,18 +105,18 @@ def test_each_worker_knows_its_number():
         workers.close()
 
 
-def test_signals_that_ask_a_run_to_stop_leave_its_workers_alone():
-    """Schedulers send them to all processes of a job, and it goes on until it has saved."""
+def test_workers_ignore_stop_signals():
+    """Schedulers send them to all processes of a job, which runs until it has a checkpoint."""
     data = load(CustomData(**source(1)))
     try:
         server = forkserver._forkserver._forkserver_pid
         workers = data.train.workers._processes
         expected = data.train.batch(np.array([0]), 0)[0]
         for pid in (server, workers[0].pid):
-            for asked in (signal.SIGUSR1, signal.SIGTERM):
-                os.kill(pid, asked)
+            for signum in (signal.SIGUSR1, signal.SIGTERM):
+                os.kill(pid, signum)
         assert torch.equal(data.train.batch(np.array([0]), 0)[0], expected)
-        assert living(server)
+        assert is_alive(server)
     finally:
         data.close()
     assert [worker.exitcode for worker in workers] == [0]
@@ -139,19 +139,19 @@ def test_no_worker_outlives_its_rank(end, tmp_path):
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
     ) as rank:  # fmt: skip
         worker = int(rank.stdout.readline())
-        assert living(worker)
+        assert is_alive(worker)
         if end == "kill":
             rank.kill()
         else:
             rank.stdin.write("\n")
     until = time.monotonic() + 10
-    while living(worker) and time.monotonic() < until:
+    while is_alive(worker) and time.monotonic() < until:
         time.sleep(0.05)
-    assert not living(worker)
+    assert not is_alive(worker)
 
 
-def living(pid):
-    """Whether a process is there; a zombie has no command line."""
+def is_alive(pid):
+    """Return True if a process exists and is no zombie, which has no command line."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes() != b""
     except OSError:

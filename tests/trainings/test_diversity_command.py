@@ -1,4 +1,4 @@
-"""`hpctrain diversity`: equal on any number of ranks, at checkpoints, and its complaints."""
+"""`hpctrain diversity`: equal at any world size, at checkpoints, and its error messages."""
 
 from __future__ import annotations
 
@@ -98,24 +98,26 @@ def test_known_answer_on_any_number_of_ranks(ranks):
 
     def body(comm: Communicator):
         flat, spec, rows = logistic_problem()
-        found = census.measure_diversity(flat, spec, rows, comm, chunk=7)
+        result = census.measure_diversity(flat, spec, rows, comm, chunk=7)
         erank = census.measure_effective_rank(flat, spec, rows, comm, count=20, chunk=6)
         assert float(flat.grads_P.abs().sum()) == 0.0
-        return found, erank, rows.asked
+        return result, erank, rows.asked
 
     _, _, rows = logistic_problem()
     expected = glm.b_s(rows.x_ND, 0.5 - rows.y_N)
     results = run_threads(ranks, body)
-    for found, erank, _ in results:
-        assert found == results[0][0]
-        assert found.b_s == pytest.approx(expected, rel=1e-9)
+    for result, erank, _ in results:
+        assert result == results[0][0]
+        assert result.b_s == pytest.approx(expected, rel=1e-9)
         assert erank == results[0][1]
     chosen = census.choose_samples(60, 20, 0)
     g_MD = rows.x_ND[chosen] * (0.5 - rows.y_N[chosen])[:, None]
     sigma = np.linalg.svd(g_MD, compute_uv=False)
     p = sigma / sigma.sum()
     assert results[0][1] == pytest.approx(math.exp(-(p @ np.log(p))), rel=1e-6)
-    assert sorted(sum((asked[: 60 // ranks] for _, _, asked in results), [])) == list(range(60))
+    assert sorted(sum((requested[: 60 // ranks] for _, _, requested in results), [])) == list(
+        range(60)
+    )
 
 
 def test_a_part_of_the_set():
@@ -124,12 +126,12 @@ def test_a_part_of_the_set():
     def body(comm: Communicator):
         return census.measure_diversity(flat, spec, rows, comm, count=100, seed=3)
 
-    (found,) = run_threads(1, body)
-    assert (found.samples, found.population) == (100, 400)
+    (result,) = run_threads(1, body)
+    assert (result.samples, result.population) == (100, 400)
     chosen = census.choose_samples(400, 100, 3)
     assert rows.asked == chosen.tolist() == sorted(set(rows.asked))
     g = torch.from_numpy(rows.x_ND[chosen] * (0.5 - rows.y_N[chosen])[:, None])
-    assert found.sum_sq == pytest.approx(of_matrix(g).sum_sq, rel=1e-6)
+    assert result.sum_sq == pytest.approx(of_matrix(g).sum_sq, rel=1e-6)
     assert len(census.choose_samples(5, None, 0)) == 5
     # More ranks than samples: some have none.
     assert run_threads(4, lambda comm: census.measure_diversity(flat, spec, rows, comm, count=2))
@@ -138,7 +140,7 @@ def test_a_part_of_the_set():
             census.choose_samples(400, count, 0)
 
 
-def test_a_gradient_that_is_not_finite_is_said_on_all_ranks():
+def test_a_non_finite_gradient_is_reported_on_all_ranks():
     def body(comm: Communicator) -> str:
         flat, spec, rows = logistic_problem()
         rows.x_ND[5, 0] = np.inf
@@ -157,36 +159,38 @@ def test_a_run_its_checkpoints_and_the_start(run_folder):
     assert appraised(TREE, checkpoint=run_folder / "checkpoints")[0] == newest
     first = appraised(TREE, checkpoint=run_folder / "checkpoints" / "step-00000006")[0]
     assert first.step == 6
-    assert len({one.diversity.b_s for one in (start, newest, first)}) == 3
-    for one in appraised(TREE, ranks=2, checkpoint=run_folder, rank_samples=30):
-        assert one.diversity.b_s == pytest.approx(newest.diversity.b_s, rel=1e-10)
-        assert 1 < one.rank < 30
+    assert len({item.diversity.b_s for item in (start, newest, first)}) == 3
+    for item in appraised(TREE, ranks=2, checkpoint=run_folder, rank_samples=30):
+        assert item.diversity.b_s == pytest.approx(newest.diversity.b_s, rel=1e-10)
+        assert 1 < item.rank < 30
 
 
 def test_the_average_of_replicas_is_measured(tmp_path):
     folder = trained(LOCAL_SGD, tmp_path / "local", ranks=2)
-    found = [appraised(LOCAL_SGD, n, checkpoint=folder)[0].diversity.b_s for n in (1, 2, 3)]
-    assert found[1:] == pytest.approx(found[:1] * 2, rel=1e-10)
+    result = [appraised(LOCAL_SGD, n, checkpoint=folder)[0].diversity.b_s for n in (1, 2, 3)]
+    assert result[1:] == pytest.approx(result[:1] * 2, rel=1e-10)
 
 
-def test_complaints(run_folder, tmp_path):
-    def says(error: type[Exception], text: str, tree=TREE, **options: Any) -> None:
+def test_invalid_arguments_are_rejected(run_folder, tmp_path):
+    def message(error: type[Exception], text: str, tree=TREE, **options: Any) -> None:
         with pytest.raises(RankError) as caught:
             appraised(tree, **options)
         assert isinstance(caught.value.__cause__, error)
         assert text in str(caught.value.__cause__)
 
-    says(UsageError, "holds no checkpoint; give a run folder", checkpoint=tmp_path)
-    says(UsageError, "is no folder", checkpoint=tmp_path / "none")
+    message(UsageError, "holds no checkpoint; give a run folder", checkpoint=tmp_path)
+    message(UsageError, "is no folder", checkpoint=tmp_path / "none")
     other = TREE | {"model": {"kind": "mlp", "widths": [7]}}
-    says(ConfigError, "step-00000012: param.hidden1.weight has shape", other, checkpoint=run_folder)
-    says(ConfigError, "not this model's", TREE | {"model": {"kind": "logistic"}},
+    message(
+        ConfigError, "step-00000012: param.hidden1.weight has shape", other, checkpoint=run_folder
+    )
+    message(ConfigError, "not this model's", TREE | {"model": {"kind": "logistic"}},
          checkpoint=run_folder)  # fmt: skip
-    says(UsageError, "has 150", samples=151)
-    says(ConfigError, "batch normalisation", TREE | {"model": {"kind": f"{__name__}:normed"}})
+    message(UsageError, "has 150", samples=151)
+    message(ConfigError, "batch normalisation", TREE | {"model": {"kind": f"{__name__}:normed"}})
     damaged = tmp_path / "checkpoints" / "step-00000003"
     damaged.mkdir(parents=True)
-    says(DataError, "is missing, so the checkpoint is not complete", checkpoint=damaged)
+    message(DataError, "is missing, so the checkpoint is not complete", checkpoint=damaged)
 
 
 def normed(spec: Spec) -> torch.nn.Module:
@@ -214,7 +218,7 @@ def test_from_the_command_line(run_folder, tmp_path):
     assert run_command_line(["diversity", "--json", str(tmp_path / "no" / "x.json")]) == 2
 
 
-def test_meaning_never_promises_what_b_s_does_not_say():
+def test_the_interpretation_claims_no_more_than_b_s_supports():
     spread = of_matrix(torch.randn(50, 4, generator=torch.Generator().manual_seed(0)) + 1.0)
     text = " ".join(meaning(spread, 32))
     assert f"{1 + 31 / spread.b_s:.3g}" in text
@@ -223,10 +227,10 @@ def test_meaning_never_promises_what_b_s_does_not_say():
     cancelling = of_matrix(torch.tensor([[1.0], [-1.0]]))
     assert "cancel exactly" in meaning(cancelling, 8)[0]
     console = Console(width=100, record=True, file=io.StringIO())
-    found = DiversityReport("a.toml", None, 0, "1 rank on 1 node", 8, cancelling, None, 0)
-    show(found, console, layers=True)
+    result = DiversityReport("a.toml", None, 0, "1 rank on 1 node", 8, cancelling, None, 0)
+    show(result, console, layers=True)
     assert "inf" in console.export_text()
-    assert json.loads(found.to_json())["b_s"] is None
+    assert json.loads(result.to_json())["b_s"] is None
 
 
 def test_an_unresolved_part_is_shown_as_a_lower_estimate():
@@ -237,6 +241,6 @@ def test_an_unresolved_part_is_shown_as_a_lower_estimate():
     def body(comm: Communicator):
         return census.measure_diversity(flat, spec, rows, comm, count=30)
 
-    (found,) = run_threads(1, body)
-    assert not found.resolved
-    assert meaning(found, 8)[0].startswith("Not resolved")
+    (result,) = run_threads(1, body)
+    assert not result.resolved
+    assert meaning(result, 8)[0].startswith("Not resolved")

@@ -1,4 +1,4 @@
-"""Every door into a loop of one's own: stopped, continued with the same bits, and recorded."""
+"""Every entry point for a custom loop can be stopped, resumes bitwise, and logs metrics."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def leader(model, optimizer, comm):
     return hpctrain.reconcile(model, optimizer, Leader(every=2), comm=comm)
 
 
-def script(comm, door, out, stop_at=None):
+def script(comm, entry_point, out, stop_at=None):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(5, 8), nn.Tanh(), nn.Dropout(0.2), nn.Linear(8, 1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -54,13 +54,13 @@ def script(comm, door, out, stop_at=None):
     inputs = torch.randn(N, 5)
     loader = DataLoader(TensorDataset(inputs, inputs.sum(1, keepdim=True)), 8, shuffle=True)
     loader = hpctrain.share(loader, comm=comm)
-    sync = door(model, optimizer, comm)
+    sync = entry_point(model, optimizer, comm)
     sync.track(out=out, every=1000, loader=loader, schedule=schedule)
     losses = []
     for _ in sync.epochs(EPOCHS):
         for x, y in loader:
             loss = (model(x) - y).square().mean()
-            if door is leader:
+            if entry_point is leader:
                 sync.observe(loss)
             optimizer.zero_grad()
             loss.backward()
@@ -79,17 +79,19 @@ def script(comm, door, out, stop_at=None):
 
 
 @pytest.mark.parametrize(
-    "door", [dense, few_bits, topk, average, leader], ids=lambda door: door.__name__
+    "entry_point",
+    [dense, few_bits, topk, average, leader],
+    ids=lambda entry_point: entry_point.__name__,
 )
-def test_it_goes_on_with_the_same_bits_and_keeps_a_record(tmp_path, door):
-    whole = run_threads(2, lambda comm: script(comm, door, tmp_path / "whole"))
+def test_it_resumes_bitwise_and_logs_metrics(tmp_path, entry_point):
+    reference = run_threads(2, lambda comm: script(comm, entry_point, tmp_path / "whole"))
     with pytest.raises(RankError) as caught:
-        run_threads(2, lambda comm: script(comm, door, tmp_path / "parts", stop_at=11))
+        run_threads(2, lambda comm: script(comm, entry_point, tmp_path / "parts", stop_at=11))
     assert caught.value.__cause__.code == EXIT_STOPPED
-    parts = run_threads(2, lambda comm: script(comm, door, tmp_path / "parts"))
-    for one, other in zip(whole, parts, strict=True):
-        assert other[0] == one[0][-len(other[0]) :]
-        np.testing.assert_array_equal(one[1], other[1])
+    parts = run_threads(2, lambda comm: script(comm, entry_point, tmp_path / "parts"))
+    for expected, other in zip(reference, parts, strict=True):
+        assert other[0] == expected[0][-len(other[0]) :]
+        np.testing.assert_array_equal(expected[1], other[1])
     assert "complete (attempt 2)" in status(tmp_path / "parts")
     np.testing.assert_array_equal(parts[0][1], parts[1][1])
 
@@ -102,11 +104,11 @@ def test_it_goes_on_with_the_same_bits_and_keeps_a_record(tmp_path, door):
     steps = [line for line in lines if line["kind"] == "step"]
     assert steps[0]["step"] == 1
     assert steps[-1]["step"] == EPOCHS * N // 8
-    both = np.mean([losses for losses, _ in whole], axis=0)
+    both = np.mean([losses for losses, _ in reference], axis=0)
     before = 0
     assert steps[-1]["accuracy"] == 0.5
     for line in steps:
-        if line["step"] > before:  # else what was told behind the last batch has a line of its own
+        if line["step"] > before:  # else values logged after the last batch get a separate line
             mean = both[before : line["step"]].mean()
         assert line["loss"] == pytest.approx(mean, rel=1e-6)
         assert line["samples"] == 8 * line["step"]
@@ -114,4 +116,4 @@ def test_it_goes_on_with_the_same_bits_and_keeps_a_record(tmp_path, door):
         before = line["step"]
     assert any(line["metrics"] for line in steps)
     assert steps[-1]["lr"] == pytest.approx(0.01 * 0.5 ** (EPOCHS - 1))
-    assert (steps[-1]["sync"] is None) == (door in (dense, few_bits, topk))
+    assert (steps[-1]["sync"] is None) == (entry_point in (dense, few_bits, topk))

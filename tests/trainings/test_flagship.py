@@ -48,7 +48,7 @@ EPOCHS = 8
 
 @dataclass
 class Ranks:
-    """What one rank saw."""
+    """The observations of one rank."""
 
     batches: list[int]
     """batch_global, step by step."""
@@ -64,12 +64,12 @@ def train(loaded: Loaded, node_of: list[int], folder: Path, resume: str = "never
     def rank(comm: Communicator) -> Ranks:
         with open_session(loaded, World(comm), Options(out=folder, resume=resume)) as session:
             session.batch.fix_times(StepTimes(fixed_s=0.05, per_sample_s=1e-4))
-            decided, ask = [], session.batch.next
+            decided, next_batch = [], session.batch.next
 
             def following(clock: Any) -> Any:
-                found = ask(clock)
-                decided.append(found.decision.batch_global)
-                return found
+                result = next_batch(clock)
+                decided.append(result.decision.batch_global)
+                return result
 
             session.batch.next = following  # type: ignore[method-assign]
             assert run_training(session) is None
@@ -83,7 +83,7 @@ def plan(folder: Path) -> list[dict[str, Any]]:
 
 
 def last_tensors(folder: Path) -> dict[str, bytes]:
-    """What the last checkpoint holds of parameters, velocities, residuals and rules."""
+    """Return the last checkpoint's parameters, velocities, residuals and rule states."""
     last = manifest.latest(folder / "checkpoints")
     assert last is not None
     return {
@@ -94,21 +94,21 @@ def last_tensors(folder: Path) -> dict[str, bytes]:
     }
 
 
-def agree(found: list[Ranks]) -> None:
+def assert_ranks_agree(result: list[Ranks]) -> None:
     """One batch for all at every step; equal parameters in a replica, other ones in the other."""
-    assert all(rank.batches == found[0].batches for rank in found)
-    assert {rank.replica for rank in found} == {0, 1}
-    for rank in found:
-        first = next(other for other in found if other.replica == rank.replica)
+    assert all(rank.batches == result[0].batches for rank in result)
+    assert {rank.replica for rank in result} == {0, 1}
+    for rank in result:
+        first = next(other for other in result if other.replica == rank.replica)
         assert torch.equal(rank.params_P, first.params_P)
-    assert not torch.equal(found[0].params_P, found[-1].params_P)
+    assert not torch.equal(result[0].params_P, result[-1].params_P)
 
 
 @pytest.fixture(scope="module")
 def stopped(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run of 4 nodes x 2 ranks that is to be continued."""
     folder = tmp_path_factory.mktemp("flagship") / "run"
-    agree(train(configured(EPOCHS), TWO_EACH, folder))
+    assert_ranks_agree(train(configured(EPOCHS), TWO_EACH, folder))
     return folder
 
 
@@ -128,12 +128,12 @@ def test_noise_is_measured_and_the_batch_changes(stopped):
     assert last["sync"]["0_leader.leader"] in (0, 1)
 
 
-def test_it_goes_on_with_half_the_ranks(stopped, tmp_path):
+def test_it_resumes_with_half_the_ranks(stopped, tmp_path):
     folder = tmp_path / "run"
     shutil.copytree(stopped, folder)
-    found = train(configured(EPOCHS + 4), ONE_EACH, folder, resume="auto")
-    agree(found)
-    assert found[0].batches[0] == plan(stopped)[-1]["batch_global"]
+    result = train(configured(EPOCHS + 4), ONE_EACH, folder, resume="auto")
+    assert_ranks_agree(result)
+    assert result[0].batches[0] == plan(stopped)[-1]["batch_global"]
     assert lines(folder, "eval")[-1]["accuracy"] > 0.9
 
 
@@ -142,8 +142,8 @@ def test_a_replay_is_the_same_bit_by_bit_although_it_was_stopped(stopped, tmp_pa
     again += ("batch.micro_batch=8",)  # what goodput takes: the share of the start batch
     # At the end of an epoch, so that the stop cuts no batch short.
     train(configured(EPOCHS - 2, *again), TWO_EACH, tmp_path / "run")
-    found = train(configured(EPOCHS, *again), TWO_EACH, tmp_path / "run", resume="auto")
-    agree(found)
+    result = train(configured(EPOCHS, *again), TWO_EACH, tmp_path / "run", resume="auto")
+    assert_ranks_agree(result)
     tensors = last_tensors(tmp_path / "run")
     assert {name.split()[1].partition("/")[0] for name in tensors} == {"model", "exchange", "sync"}
     assert tensors == last_tensors(stopped)

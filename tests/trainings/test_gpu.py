@@ -1,4 +1,4 @@
-"""Whole runs on a simulated GPU: the results of the CPU, and no wait that is somebody else's."""
+"""Full runs on a simulated GPU match the CPU's results and have no unintended host syncs."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ CASES: dict[str, dict[str, Any]] = {
     "delayed": {"exchange": {"kind": "delayed"}},
     "auto": {"exchange": {"kind": "auto"}},
     **{
-        kind: {"exchange": {"kind": "none"}, "sync": [{"kind": kind, "every": 3} | more]}
-        for kind, more in {
+        kind: {"exchange": {"kind": "none"}, "sync": [{"kind": kind, "every": 3} | extra]}
+        for kind, extra in {
             "average": {},
             "leader": {},
             "elastic": {},
@@ -130,7 +130,7 @@ def test_a_run_on_a_gpu_ends_as_on_the_cpu_and_resumes(case, tmp_path, monkeypat
     ],
     ids=["dense", "sharded", "int4", "bfloat16", "alone"],
 )
-def test_sums_by_nccl(tables, tmp_path, monkeypatch):
+def test_allreduce_by_nccl(tables, tmp_path, monkeypatch):
     tree = TREE | tables
     expected = train(tree | {"train": {"steps": 8, "device": "cpu"}}, tmp_path / "cpu")
     with one_gpu(monkeypatch):
@@ -188,7 +188,7 @@ def test_a_checkpoint_goes_from_the_gpu_to_the_cpu_and_back(tmp_path, monkeypatc
     assert loss == pytest.approx(expected, rel=1e-4)
 
 
-def own_loop(device, exchange):
+def custom_loop(device, exchange):
     """On two ranks that each see their half; the first layer's weights at the end."""
 
     def rank_program(comm):
@@ -214,71 +214,71 @@ def own_loop(device, exchange):
 @pytest.mark.parametrize(
     "exchange", [Dense(dense_backend="mpi"), Topk(gives="gradient", **SPARSE)], ids=lambda e: e.kind
 )
-def test_a_loop_of_ones_own_ends_as_on_the_cpu(exchange, monkeypatch):
-    expected, _ = own_loop("cpu", exchange)
+def test_a_custom_loop_ends_as_on_the_cpu(exchange, monkeypatch):
+    expected, _ = custom_loop("cpu", exchange)
     with one_gpu(monkeypatch):
-        for found in own_loop("cuda", exchange):
-            torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
+        for result in custom_loop("cuda", exchange):
+            torch.testing.assert_close(result, expected, rtol=1e-4, atol=1e-6)
 
 
-def tracked_loop(device, door, folder, steps):
-    """Of two ranks, which go on from what the folder holds; the weights at the end."""
+def tracked_loop(device, entry_point, folder, steps):
+    """Run a tracked loop on two ranks, resuming from the folder; return steps and weights."""
 
     def rank_program(comm):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)).to(device)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        taken = []
-        with door(model, optimizer, comm=comm) as sync:
+        steps_taken = []
+        with entry_point(model, optimizer, comm=comm) as sync:
             sync.track(out=folder)
             for step in sync.steps(steps):
                 random = torch.Generator().manual_seed(2 * step + comm.rank)
                 optimizer.zero_grad()
                 model(torch.randn(5, 6, generator=random).to(device)).square().mean().backward()
                 optimizer.step()
-                taken.append(step)
-        return taken, model[0].weight.detach().cpu()
+                steps_taken.append(step)
+        return steps_taken, model[0].weight.detach().cpu()
 
     return run_threads(2, rank_program, only_waits=True)[0]
 
 
-DOORS = {
-    "attach": lambda *given, comm: attach(*given, Dense(dense_backend="mpi"), comm=comm),
-    "int4": lambda *given, comm: attach(*given, Dense(wire_dtype="int4"), comm=comm),
-    "reconcile": lambda *given, comm: reconcile(*given, Average(every=2), comm=comm),
+ENTRY_POINTS = {
+    "attach": lambda *args, comm: attach(*args, Dense(dense_backend="mpi"), comm=comm),
+    "int4": lambda *args, comm: attach(*args, Dense(wire_dtype="int4"), comm=comm),
+    "reconcile": lambda *args, comm: reconcile(*args, Average(every=2), comm=comm),
 }
 
 
-@pytest.mark.parametrize("door", DOORS)
-def test_a_loop_of_ones_own_resumes_and_ends_as_on_the_cpu(door, tmp_path, monkeypatch):
-    _, expected = tracked_loop("cpu", DOORS[door], tmp_path / "cpu", 8)
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+def test_a_custom_loop_resumes_and_ends_as_on_the_cpu(entry_point, tmp_path, monkeypatch):
+    _, expected = tracked_loop("cpu", ENTRY_POINTS[entry_point], tmp_path / "cpu", 8)
     with one_gpu(monkeypatch):
-        tracked_loop("cuda", DOORS[door], tmp_path / "gpu", 4)
-        taken, found = tracked_loop("cuda", DOORS[door], tmp_path / "gpu", 8)
-    assert taken == [4, 5, 6, 7]
-    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
+        tracked_loop("cuda", ENTRY_POINTS[entry_point], tmp_path / "gpu", 4)
+        steps_taken, result = tracked_loop("cuda", ENTRY_POINTS[entry_point], tmp_path / "gpu", 8)
+    assert steps_taken == [4, 5, 6, 7]
+    torch.testing.assert_close(result, expected, rtol=1e-4, atol=1e-6)
 
 
 @pytest.mark.parametrize(("batch", "fixed"), [({}, True), (CASES["goodput"], False)])
 def test_layers_are_compiled_for_fixed_shapes_where_batches_stay(
     batch, fixed, tmp_path, monkeypatch
 ):
-    asked = []
+    requested = []
 
     def compile_layers(module, *, fixed_shapes):
-        asked.append((fixed_shapes, torch.backends.cudnn.benchmark))
+        requested.append((fixed_shapes, torch.backends.cudnn.benchmark))
 
     monkeypatch.setattr(builder, "compile_layers", compile_layers)
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
     monkeypatch.setattr(torch, "compile", lambda function, **_: function)
     with one_gpu(monkeypatch):
         train(TREE | batch | {"train": TREE["train"] | {"compile": True}}, tmp_path / "run")
-    assert asked == [(fixed, fixed)] * 2
+    assert requested == [(fixed, fixed)] * 2
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_the_loss_of_tokens_is_compiled_on_a_gpu(device, tmp_path, monkeypatch):
-    """For training and for held-out samples."""
+    """It is compiled for both training and validation samples."""
     with_gradient = set()
 
     def compiled(loss):
@@ -305,12 +305,12 @@ def test_the_loss_of_tokens_is_compiled_on_a_gpu(device, tmp_path, monkeypatch):
 @pytest.mark.parametrize(("device", "readers"), [("cpu", []), ("cuda", [3, 3])])
 def test_cores_that_a_gpu_leaves_read_the_data(device, readers, tmp_path, monkeypatch):
     """Eight cores for two ranks, of which each keeps one for itself."""
-    asked = []
+    requested = []
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)))
-    monkeypatch.setattr(Source, "read_by", lambda table, count: asked.append(count) or table)
+    monkeypatch.setattr(Source, "read_by", lambda table, count: requested.append(count) or table)
     with place(device, monkeypatch):
         train(TREE | {"train": TREE["train"] | {"steps": 1, "device": device}}, tmp_path / "run")
-    assert asked == readers
+    assert requested == readers
 
 
 def test_a_script_that_puts_all_ranks_on_the_first_gpu_is_refused(monkeypatch):
@@ -319,11 +319,11 @@ def test_a_script_that_puts_all_ranks_on_the_first_gpu_is_refused(monkeypatch):
             gpu_assignment, "identities", lambda: [gpu_assignment.identity(0), "GPU-idle"]
         )
         with pytest.raises(RankError, match=r"ranks 0, 1 on .* compute on the same GPU"):
-            own_loop("cuda", Dense(dense_backend="mpi"))
+            custom_loop("cuda", Dense(dense_backend="mpi"))
 
 
 class QueuedReducer(ThreadReducer):
-    """Sums on the GPU, as NCCL does: what is asked for is queued, and the host goes on."""
+    """All-reduces on the GPU like NCCL: the work is enqueued, and the host does not wait."""
 
     takes_s = 0.0
 
@@ -338,7 +338,7 @@ class QueuedReducer(ThreadReducer):
 
 
 @pytest.mark.parametrize(
-    ("tables", "most"),
+    ("tables", "max_waits"),
     [
         ({}, 1),
         ({"optimiser": {"clip_norm": 0.5}}, 1),
@@ -346,8 +346,8 @@ class QueuedReducer(ThreadReducer):
         ({"exchange": {"kind": "topk", **SPARSE}, "optimiser": {"clip_norm": 0.5}}, 3),
     ],
 )
-def test_how_often_the_host_waits_in_a_step(tables, most, tmp_path, monkeypatch):
-    """For dense sums once, with clipping too; for top-k once more, to send what was picked.
+def test_how_often_the_host_waits_in_a_step(tables, max_waits, tmp_path, monkeypatch):
+    """A dense all-reduce syncs once, also with clipping; top-k once more, to send.
 
     Top-k also waits for the norm by which it clips.
     """
@@ -359,7 +359,7 @@ def test_how_often_the_host_waits_in_a_step(tables, most, tmp_path, monkeypatch)
             train(tree | {"train": TREE["train"] | {"steps": steps}}, tmp_path / str(steps))
             waits.append(gpu.waits)
     every_tenth = 0.1  # top-k looks at its residual then
-    assert (waits[1] - waits[0]) / (2 * 16) <= most + every_tenth
+    assert (waits[1] - waits[0]) / (2 * 16) <= max_waits + every_tenth
 
 
 def late(spec: Spec, seconds: float) -> nn.Module:
@@ -386,8 +386,8 @@ def test_waiting_for_the_gpu_is_not_measuring(tmp_path, monkeypatch):
     assert 0.0 < last["measure_share"] < 0.1
 
 
-def test_the_gpu_tells_where_its_time_goes(tmp_path, monkeypatch):
-    """The host asks for 10 ms of computing and 20 ms of exchange, and waits for neither."""
+def test_gpu_time_is_split_into_compute_and_exchange(tmp_path, monkeypatch):
+    """The host enqueues 10 ms of computing and 20 ms of exchange, and waits for neither."""
     monkeypatch.setattr(threads, "ThreadReducer", QueuedReducer)
     monkeypatch.setattr(QueuedReducer, "takes_s", 0.02)
     monkeypatch.setattr(FakeGpu, "free_at", property(lambda gpu: gpu._free_at))  # always busy
@@ -423,23 +423,23 @@ def test_a_gradient_that_is_not_finite_updates_nothing(device, tmp_path, monkeyp
         "model": {"kind": f"{__name__}:breaks", "args": {"after": 3}},
         "train": TREE["train"] | {"device": device},
     }
-    seen = []
+    observed = []
     stepped = SgdOptimiser.step
 
     def step(optimiser, *args):
         stepped(optimiser, *args)
-        seen.append(bool(torch.isfinite(optimiser._flat.params_P).all()))
+        observed.append(bool(torch.isfinite(optimiser._flat.params_P).all()))
 
     monkeypatch.setattr(SgdOptimiser, "step", step)
     refused = pytest.raises(RankError, match="a gradient of step 3 is inf or NaN")
     with place(device, monkeypatch), refused:
         train(tree, tmp_path / "run")
-    assert len(seen) >= 6
-    assert all(seen)
+    assert len(observed) >= 6
+    assert all(observed)
 
 
 @pytest.mark.parametrize(("width", "entry"), [(8, None), (3, 1)])
-def test_what_begins_out_of_step_has_a_storage_of_its_own(width, entry, monkeypatch):
+def test_unaligned_parameters_have_a_separate_storage(width, entry, monkeypatch):
     """Else compiled code would take it for aligned; where all are, nothing changes."""
     with one_gpu(monkeypatch):
         flat = FlatModel(nn.Sequential(nn.Linear(8, width), nn.Linear(width, 4)).to("cuda"))

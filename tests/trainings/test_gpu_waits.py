@@ -1,4 +1,4 @@
-"""How often the host waits for what a GPU was given in the same step: then the GPU runs dry."""
+"""Counts host syncs on GPU work of the same step, each of which leaves the GPU idle."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Here(threading.local):
 
 
 class Waits:
-    """Of all waits those for events of an earlier step, which the GPU has passed by then."""
+    """Counts the waits for events of an earlier step, which the GPU has already passed."""
 
     def __init__(self, monkeypatch):
         self.late, self.here = 0, Here()
@@ -69,7 +69,7 @@ def waits(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("tables", "most"),
+    ("tables", "max_waits"),
     [
         ({}, 0),
         ({"optimiser": {"clip_norm": 0.5}}, 0),
@@ -90,8 +90,8 @@ def waits(monkeypatch):
         *("topk", "owner", "exclusive", "tuned", "int4", "int4 and clipped", "int4 and sharded"),
     ],
 )
-def test_a_configured_run(tables, most, waits, tmp_path, monkeypatch):
-    """For what travels or is decided by way of the host, whatever the number of buckets."""
+def test_host_syncs_of_a_configured_run(tables, max_waits, waits, tmp_path, monkeypatch):
+    """The host syncs only for what it sends or decides, for any number of buckets."""
     begin = Stopwatch.begin
 
     def begun(watch, began):
@@ -102,17 +102,17 @@ def test_a_configured_run(tables, most, waits, tmp_path, monkeypatch):
     tree = TREE | {
         table: keys if keys is OWN else TREE.get(table, {}) | keys for table, keys in tables.items()
     }
-    found = []
+    result = []
     for steps in (8, 24):
         waits.late = 0
         with one_gpu(monkeypatch) as gpu:
             with_nccl(monkeypatch)
             train(tree | {"train": TREE["train"] | {"steps": steps}}, tmp_path / str(steps))
-        found.append(gpu.waits - waits.late)
-    assert (found[1] - found[0]) / (2 * 16) == pytest.approx(most, abs=0.1)
+        result.append(gpu.waits - waits.late)
+    assert (result[1] - result[0]) / (2 * 16) == pytest.approx(max_waits, abs=0.1)
 
 
-def test_each_step_has_its_own_numbers(tmp_path, monkeypatch):
+def test_deferred_metrics_are_logged_under_their_step(tmp_path, monkeypatch):
     """Read a step late, they stand in the step's own line, also of the last one before a save."""
 
     def recorded(folder):
@@ -124,13 +124,13 @@ def test_each_step_has_its_own_numbers(tmp_path, monkeypatch):
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
         train(TREE | tables, tmp_path / "gpu")
-    expected, found = recorded(tmp_path / "cpu"), recorded(tmp_path / "gpu")
-    assert [step for step, _ in found] == list(range(1, 9))
-    assert [loss for _, loss in found] == pytest.approx([loss for _, loss in expected], rel=1e-4)
+    expected, result = recorded(tmp_path / "cpu"), recorded(tmp_path / "gpu")
+    assert [step for step, _ in result] == list(range(1, 9))
+    assert [loss for _, loss in result] == pytest.approx([loss for _, loss in expected], rel=1e-4)
 
 
 @pytest.mark.parametrize(
-    ("exchange", "fused", "middle", "most"),
+    ("exchange", "fused", "middle", "max_waits"),
     [
         (Dense(), True, nn.Tanh(), 0),
         (Dense(), False, nn.Tanh(), 1),
@@ -140,8 +140,8 @@ def test_each_step_has_its_own_numbers(tmp_path, monkeypatch):
     ],
     ids=["fused", "other", "norm", "topk", "int4"],
 )
-def test_a_loop_of_ones_own(exchange, fused, middle, most, waits, monkeypatch):
-    found = []
+def test_host_syncs_of_a_custom_loop(exchange, fused, middle, max_waits, waits, monkeypatch):
+    result = []
 
     def rank_program(comm, gpu):
         torch.manual_seed(0)
@@ -152,7 +152,7 @@ def test_a_loop_of_ones_own(exchange, fused, middle, most, waits, monkeypatch):
             for step in range(32):
                 waits.next_step()
                 if step in (8, 24) and comm.rank == 0:
-                    found.append(gpu.waits - waits.late)
+                    result.append(gpu.waits - waits.late)
                 optimizer.zero_grad()
                 model(inputs).square().mean().backward()
                 optimizer.step()
@@ -160,7 +160,7 @@ def test_a_loop_of_ones_own(exchange, fused, middle, most, waits, monkeypatch):
     with one_gpu(monkeypatch) as gpu:
         with_nccl(monkeypatch)
         run_threads(2, lambda comm: rank_program(comm, gpu), only_waits=True)
-    assert (found[1] - found[0]) / (2 * 16) == pytest.approx(most, abs=0.1)
+    assert (result[1] - result[0]) / (2 * 16) == pytest.approx(max_waits, abs=0.1)
 
 
 @pytest.mark.parametrize(("with_loss", "passes"), [(2, 0), (1, 1)])
@@ -186,12 +186,12 @@ def test_gradients_are_divided_inside_their_sum(with_loss, passes, monkeypatch):
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
         monkeypatch.setattr(OnGpu, "div_", counted, raising=False)
-        found = run_threads(2, rank_program, only_waits=True)
-    assert found == [[[(1.0 + with_loss) / 2] * 3]] * 2
+        result = run_threads(2, rank_program, only_waits=True)
+    assert result == [[[(1.0 + with_loss) / 2] * 3]] * 2
     assert len(divisions) == 2 * passes
 
 
-def test_a_fused_optimizer_leaves_out_what_is_not_finite(monkeypatch):
+def test_a_fused_optimizer_skips_non_finite_updates(monkeypatch):
     """Of two that share a model too; the next step says so, and then the loop may go on."""
 
     def rank_program(comm):
@@ -218,12 +218,12 @@ def test_a_fused_optimizer_leaves_out_what_is_not_finite(monkeypatch):
         run_threads(2, rank_program, only_waits=True)
 
 
-def test_who_waits_for_data_is_told(tmp_path, monkeypatch):
+def test_an_input_bound_run_is_reported(tmp_path, monkeypatch):
     following = Loader.next
 
-    def slowly(loader, *what):
+    def slowly(loader, *args):
         time.sleep(0.003)
-        return following(loader, *what)
+        return following(loader, *args)
 
     monkeypatch.setattr(Loader, "next", slowly)
     with one_gpu(monkeypatch):
@@ -235,7 +235,7 @@ def test_who_waits_for_data_is_told(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("computes_s", "waits_s"), [(4.0, 0.0), (2.0, 1.0), (0.0, 2.0)])
 def test_what_a_gpu_computes_meanwhile_is_no_waiting_for_data(computes_s, waits_s, monkeypatch):
-    """The host asks for a second's work and then waits two for the next samples."""
+    """The host enqueues a second's work and then waits two for the next samples."""
     now = {"host": 0.0, "gpu": 0.0}
 
     class Event:
@@ -262,14 +262,14 @@ def test_what_a_gpu_computes_meanwhile_is_no_waiting_for_data(computes_s, waits_
     assert totals.input_s == 2.0 + waits_s
 
 
-def test_held_out_samples_travel_as_those_of_the_training(monkeypatch):
+def test_validation_batches_are_transferred_like_training_batches(monkeypatch):
     """As bytes, the next ones while the first are computed, and nobody waits for them."""
     images = torch.randint(256, (7, 3, 4, 4), dtype=torch.uint8)
     labels = np.arange(7)
     files = [str(number) for number in range(7)]
 
-    def read(asked, rows, epoch):
-        return images[[int(name) for name in asked[0]]], {}
+    def read(requested, rows, epoch):
+        return images[[int(name) for name in requested[0]]], {}
 
     usual = (120.0, 110.0, 100.0), (60.0, 61.0, 62.0)
     samples = FileSamples(files, np.arange(7), labels, False, read, None, *usual, set())
@@ -278,11 +278,11 @@ def test_held_out_samples_travel_as_those_of_the_training(monkeypatch):
     with one_gpu(monkeypatch) as gpu:
         first = list(held_out(samples, parts, torch.device("cuda"), 0))  # sends mean and scale too
         waited = gpu.waits
-        found = list(held_out(samples, parts, torch.device("cuda"), 0))
+        result = list(held_out(samples, parts, torch.device("cuda"), 0))
         assert (len(first), gpu.waits) == (2, waited)
-        assert all(inputs.is_cuda and targets.is_cuda for inputs, targets in found)
-        found = [tuple(part.cpu() for part in batch) for batch in found]
-    torch.testing.assert_close(found, expected)
+        assert all(inputs.is_cuda and targets.is_cuda for inputs, targets in result)
+        result = [tuple(part.cpu() for part in batch) for batch in result]
+    torch.testing.assert_close(result, expected)
 
 
 @pytest.mark.parametrize("exchange", [{"kind": "topk", **SPARSE}, {"wire_dtype": "int4"}, {}])

@@ -27,7 +27,7 @@ print(json.dumps([first.step, second.step, second.results["loss"] < first.result
 """
 
 
-def test_its_own_functions_are_trained_with(tmp_path):
+def test_functions_defined_in_the_program_are_used(tmp_path):
     done = subprocess.run(
         [sys.executable, "-"],
         input=CELLS,

@@ -7,5 +7,5 @@ from benchmarks.correctness.random_configurations import forked
 
 @pytest.mark.parametrize("number", [211, 226, 235, 251, 252])
 def test_a_run_that_was_stopped_ends_as_the_undisturbed_one(number):
-    found = forked(0, number)
-    assert found["good"], found
+    result = forked(0, number)
+    assert result["good"], result

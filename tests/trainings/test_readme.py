@@ -67,22 +67,22 @@ def test_its_commands_work_in_their_order(run_ranks, tmp_path, monkeypatch, data
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HPCTRAIN_DATA_MIRROR", data_root.as_uri())
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
-    for words in commands[3:]:
-        if words[:2] == ["mpirun", "-n"]:
-            ended = run_ranks(int(words[2]), "-m", *words[3:], cwd=tmp_path)
+    for argv in commands[3:]:
+        if argv[:2] == ["mpirun", "-n"]:
+            ended = run_ranks(int(argv[2]), "-m", *argv[3:], cwd=tmp_path)
         else:
-            words, target = (words[:-2], words[-1]) if ">" in words else (words, None)
-            if words[1] == "submit":
-                words.insert(2, "--dry-run")
-            if words[1] == "container":
-                words.append("--dry-run")
+            argv, target = (argv[:-2], argv[-1]) if ">" in argv else (argv, None)
+            if argv[1] == "submit":
+                argv.insert(2, "--dry-run")
+            if argv[1] == "container":
+                argv.append("--dry-run")
             ended = subprocess.run(
-                [sys.executable, "-m", *words],
+                [sys.executable, "-m", *argv],
                 env=os.environ | {"PATH": str(Path(sys.executable).parent)},  # without sbatch
                 capture_output=True,
                 text=True,
             )
             if target:
                 Path(target).write_text(ended.stdout)
-        assert ended.returncode == 0, (words, ended.stderr)
-        assert "hpctrain: warning" not in ended.stderr, words
+        assert ended.returncode == 0, (argv, ended.stderr)
+        assert "hpctrain: warning" not in ended.stderr, argv

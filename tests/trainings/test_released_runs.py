@@ -49,8 +49,8 @@ def resume(run: Path, size: int) -> dict[str, float]:
         node_of=range(size),
     )
     assert all(outcome.complete for outcome in outcomes)
-    found = [*lines(run), *lines(run, "eval")]
-    return {f"{line['kind']} {line['step']}": line["loss"] for line in found}
+    result = [*lines(run), *lines(run, "eval")]
+    return {f"{line['kind']} {line['step']}": line["loss"] for line in result}
 
 
 def near(expected: dict[Any, float], *, double: bool = False) -> Any:
@@ -59,28 +59,28 @@ def near(expected: dict[Any, float], *, double: bool = False) -> Any:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_at_as_many_ranks_the_losses_are_those_of_the_whole_run(name, run):
+def test_at_the_same_world_size_losses_match_the_uninterrupted_run(name, run):
     expected = RUNS[name]["losses"]["2"]
-    found = resume(run, 2)
-    assert {key: found[key] for key in expected} == near(expected, double="dense" in name)
+    result = resume(run, 2)
+    assert {key: result[key] for key in expected} == near(expected, double="dense" in name)
 
 
 @pytest.mark.parametrize("name", LATER_RUNS)
-def test_runs_of_the_later_commit_go_on_as_if_never_stopped(name, tmp_path):
+def test_runs_of_the_later_commit_resume_as_if_never_stopped(name, tmp_path):
     run = shutil.copytree(LATER / name, tmp_path / "run")
     expected = LATER_RUNS[name]["losses"]
-    found = resume(run, 2)
+    result = resume(run, 2)
     same = rounds_alike(LATER_EXPECTED)
-    assert {key: found[key] for key in expected} == (expected if same else near(expected))
+    assert {key: result[key] for key in expected} == (expected if same else near(expected))
 
 
 @pytest.mark.parametrize("name", V020_EXPECTED["runs"])
 def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tmp_path):
     run = shutil.copytree(V020 / name, tmp_path / "run")
     stopped, expected = (V020_EXPECTED["runs"][name][key] for key in ("stopped", "losses"))
-    found = resume(run, 2)
+    result = resume(run, 2)
     same = rounds_alike(V020_EXPECTED)
-    assert {key: found[key] for key in expected} == (expected if same else near(expected))
+    assert {key: result[key] for key in expected} == (expected if same else near(expected))
     steps = [line["step"] for line in lines(run) if line["attempt"] == 2]
     assert min(steps) > stopped, "the run started over instead of resuming"
 
@@ -99,58 +99,58 @@ def test_status_and_export_read_a_folder_of_0_2_0(name, tmp_path, capsys):
 @pytest.mark.parametrize("name", ["dense-sgd", "dense-adamw"])
 def test_dense_losses_are_the_same_at_any_number_of_ranks(name, size, run):
     expected = RUNS[name]["losses"][str(size)]
-    found = resume(run, size)
-    assert {key: found[key] for key in expected} == pytest.approx(expected, rel=1e-9, abs=0)
+    result = resume(run, size)
+    assert {key: result[key] for key in expected} == pytest.approx(expected, rel=1e-9, abs=0)
 
 
 @pytest.mark.parametrize("name", [name for name in RUNS if not name.startswith("dense")])
 def test_others_train_on_at_another_number_of_ranks(name, run):
     expected = RUNS[name]["losses"]["2"]
-    found = resume(run, 3)
+    result = resume(run, 3)
     last = list(expected)[-1]
-    assert found[last] == pytest.approx(expected[last], rel=0.05), "a fresh start is further off"
+    assert result[last] == pytest.approx(expected[last], rel=0.05), "a fresh start is further off"
 
 
 @pytest.mark.parametrize("name", RUNS)
 def test_commands_read_the_folder(name, run, capsys):
     stopped = f"step-{RUNS[name]['stopped']:08d}"
-    for words, expected in {
+    for argv, expected in {
         ("status",): rf"stopped \(attempt 1\).*{stopped}.*exit code +75",
         ("logs", "--rank", "1"): "rank 1 of 2 on node1",
         ("check",): f"good .{name}:",
         ("config",): f'name = "{name}"',
     }.items():
-        path = run / "config.toml" if words[0] in ("check", "config") else run
-        assert run_command_line([words[0], str(path), *words[1:]]) == 0
+        path = run / "config.toml" if argv[0] in ("check", "config") else run
+        assert run_command_line([argv[0], str(path), *argv[1:]]) == 0
         assert re.search(expected, capsys.readouterr().out, re.DOTALL)
 
 
 @pytest.mark.parametrize("name", RUNS)
 def test_gradient_diversity_at_the_checkpoint_is_what_it_was(name, run):
     config = load(run / "config.toml")
-    (found,) = run_threads(1, lambda comm: measure_run(config, World(comm), checkpoint=run))
-    assert found.diversity.b_s == pytest.approx(RUNS[name]["b_s"], rel=1e-4)
+    (result,) = run_threads(1, lambda comm: measure_run(config, World(comm), checkpoint=run))
+    assert result.diversity.b_s == pytest.approx(RUNS[name]["b_s"], rel=1e-4)
 
 
-def test_calibration_goes_on_from_the_checkpoint(tmp_path):
+def test_calibration_starts_from_the_checkpoint(tmp_path):
     run = shutil.copytree(RELEASED / "dense-adamw", tmp_path / "run")
-    config, wanted = load(run / "config.toml"), CalibrationRequest(most=2, samples=96)
-    (found,) = run_threads(1, lambda comm: calibrate(World(comm), config, run, wanted, print))
+    config, request = load(run / "config.toml"), CalibrationRequest(most=2, samples=96)
+    (result,) = run_threads(1, lambda comm: calibrate(World(comm), config, run, request, print))
     expected = [RUNS["dense-adamw"]["losses"]["2"][f"step {step}"] for step in range(11, 15)]
-    assert found.branches[0].losses[:4] == pytest.approx(expected, rel=1e-9, abs=0)
+    assert result.branches[0].losses[:4] == pytest.approx(expected, rel=1e-9, abs=0)
 
 
-def test_decisions_of_then_are_replayed(tmp_path):
-    kept = RELEASED / "goodput"
-    batch = ["batch.kind=replay", "batch.batch_global=16", f"batch.plan={kept}"]
-    config = load(kept / "config.toml", [*batch, "train.steps=32"])
+def test_released_batch_plans_are_replayed(tmp_path):
+    released = RELEASED / "goodput"
+    batch = ["batch.kind=replay", "batch.batch_global=16", f"batch.plan={released}"]
+    config = load(released / "config.toml", [*batch, "train.steps=32"])
     run = tmp_path / "run"
     run_threads(2, lambda comm: run_on(World(comm), config, Options(out=run)), node_of=range(2))
-    assert losses(run) == near(losses(kept))
+    assert losses(run) == near(losses(released))
     assert len(losses(run)) == 32
 
 
-def test_functions_of_ones_own_make_data_model_and_batch_policy(tmp_path, monkeypatch):
+def test_custom_functions_make_data_model_and_batch_policy(tmp_path, monkeypatch):
     shutil.copytree(
         RELEASED / "programs",
         tmp_path / "programs",

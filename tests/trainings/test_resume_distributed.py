@@ -16,7 +16,7 @@ from tests.resuming import mlp
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_they_resume_exactly_or_say_why_not(run_ranks, tmp_path):
+def test_distributed_scripts_resume_exactly_or_explain_why_not(run_ranks, tmp_path):
     done = run_ranks(2, "-m", "tests.trainings.distributed_cases", tmp_path, cwd=ROOT)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count(": exact") == 12

@@ -1,4 +1,4 @@
-"""An optimiser whose memory is divided over the ranks trains as one that is not."""
+"""An optimizer with sharded state trains exactly like an unsharded one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ADAMW = {"kind": "adamw", "clip_norm": 0.5, "weight_decay": 0.1}
 SGD = {"kind": "sgd", "momentum": 0.9, "nesterov": True, "clip_norm": 0.5}
 
 
-# Several buckets and unequal parts; a step size that does not go by the number of steps.
+# Several buckets and unequal parts; a learning rate that does not go by the number of steps.
 def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> list[float]:
     tree = MLP | {"exchange": {"bucket_mib": 0.002}, "lr": {"base": 0.05}} | tables
     options = Options(out=folder, resume=resume)
@@ -29,13 +29,13 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
 
 @pytest.mark.parametrize("optimiser", [ADAMW, SGD], ids=["adamw", "sgd"])
 def test_as_undivided_and_continued_at_other_numbers_of_ranks(optimiser, tmp_path):
-    whole = train(tmp_path / "whole", 3, optimiser=optimiser)
+    reference = train(tmp_path / "whole", 3, optimiser=optimiser)
     shared = optimiser | {"sharded": True}
     parts, first = tmp_path / "parts", {"steps": 12, "dtype": "float64"}
     train(parts, 4, optimiser=shared, train=first)
     for step, ranks in ((18, 2), (22, 1), (30, 3)):
         losses = train(parts, ranks, "auto", optimiser=shared, train=first | {"steps": step})
-    assert losses == pytest.approx(whole, rel=1e-12, abs=0)
+    assert losses == pytest.approx(reference, rel=1e-12, abs=0)
 
 
 def test_each_rank_holds_and_writes_its_part(tmp_path):

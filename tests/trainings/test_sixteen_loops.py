@@ -1,4 +1,4 @@
-"""A sample of `python -m benchmarks.correctness.sixteen_loops`: each loop through one door, on 2 ranks."""
+"""A sample of the sixteen-loops benchmark: each loop through one entry point, on 2 ranks."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from benchmarks.correctness.sixteen_loops import DOORS, LOOPS, distance, faults
 SAMPLE = [(loop, list(DOORS)[number % len(DOORS)]) for number, loop in enumerate(LOOPS)]
 
 
-@pytest.mark.parametrize(("loop", "door"), SAMPLE, ids=lambda one: getattr(one, "__name__", one))
-def test_a_loop_as_people_write_it(loop, door, tmp_path):
-    assert not faults(loop, door, 2, tmp_path)
-    if door == "dense":
+@pytest.mark.parametrize(
+    ("loop", "entry_point"), SAMPLE, ids=lambda value: getattr(value, "__name__", value)
+)
+def test_a_typical_training_loop_works(loop, entry_point, tmp_path):
+    assert not faults(loop, entry_point, 2, tmp_path)
+    if entry_point == "dense":
         assert distance(loop, 2, tmp_path) < 1e-9

@@ -86,10 +86,10 @@ def lines(folder: Path, kind: str) -> list[dict[str, Any]]:
 def test_averaging_at_every_step_is_synchronous_sgd(size, tmp_path):
     tree = BASE | {"optimiser": {"momentum": 0.9}, "lr": {"base": 0.05}}
     tree["train"] = {"steps": 25, "dtype": "float64"}  # within an epoch, whose last batch is uneven
-    whole = trained(tree | {"exchange": {"kind": "dense"}}, [0]).outcomes[0]
+    reference = trained(tree | {"exchange": {"kind": "dense"}}, [0]).outcomes[0]
     sync = [{"kind": "average", "every": 1}]
     parts = train(tree | {"sync": sync}, size, tmp_path / "average")
-    assert parts[0].results["loss"] == pytest.approx(whole.results["loss"], rel=1e-10)
+    assert parts[0].results["loss"] == pytest.approx(reference.results["loss"], rel=1e-10)
 
 
 def tree_of(name: str) -> dict[str, Any]:
@@ -112,12 +112,12 @@ def tree_of(name: str) -> dict[str, Any]:
 @pytest.mark.parametrize("name", RULES)
 def test_trains_and_resumes_bitwise(name, tmp_path):
     tree = tree_of(name)
-    whole = trained(tree, NODES)
-    assert whole.outcomes[0].results["accuracy"] > 0.5
-    folder = whole.left_at(whole.saved()[0], tmp_path / "parts")
+    reference = trained(tree, NODES)
+    assert reference.outcomes[0].results["accuracy"] > 0.5
+    folder = reference.left_at(reference.saved()[0], tmp_path / "parts")
     parts = train(tree, 4, folder, NODES, resume="auto")
     if from_mapping(tree).run.sync[0].own_pace is False:
-        assert parts[0].results == whole.outcomes[0].results
+        assert parts[0].results == reference.outcomes[0].results
     assert parts[0].results["accuracy"] > 0.5
 
 
@@ -126,11 +126,11 @@ def test_trains_and_resumes_bitwise(name, tmp_path):
 )
 def test_other_ranks_start_at_the_average(name, size, tmp_path):
     tree = tree_of(name)
-    whole = trained(tree, NODES)
-    folder = whole.left_at(whole.saved()[-1], tmp_path / "run")
+    reference = trained(tree, NODES)
+    folder = reference.left_at(reference.saved()[-1], tmp_path / "run")
     again = train(tree, size, folder, resume="auto")[0].results
     rel = 1e-5 if name == "qsparse" else 1e-9
-    assert again["loss"] == pytest.approx(whole.outcomes[0].results["loss"], rel=rel)
+    assert again["loss"] == pytest.approx(reference.outcomes[0].results["loss"], rel=rel)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -138,12 +138,12 @@ def test_delayed_gradients(size, tmp_path):
     """One step behind: the last gradient is not applied, and the first step moves nothing."""
     exchange = {"kind": "delayed", "delay": 2}
     tree = BASE | {"exchange": exchange, "lr": {"base": 0.05}, "checkpoint": {"every_steps": 21}}
-    one, whole = trained(tree, [0]), trained(tree, [0] * size)
-    results = whole.outcomes[0].results
-    assert results["loss"] == pytest.approx(one.outcomes[0].results["loss"], rel=1e-10)
-    losses = [line["loss"] for line in lines(whole.folder, "step")]
+    single, reference = trained(tree, [0]), trained(tree, [0] * size)
+    results = reference.outcomes[0].results
+    assert results["loss"] == pytest.approx(single.outcomes[0].results["loss"], rel=1e-10)
+    losses = [line["loss"] for line in lines(reference.folder, "step")]
     assert losses[-1] < losses[0]
-    parts = train(tree, size, whole.left_at(21, tmp_path / "parts"), resume="auto")
+    parts = train(tree, size, reference.left_at(21, tmp_path / "parts"), resume="auto")
     assert parts[0].results == results
 
 
@@ -163,10 +163,10 @@ def test_a_node_is_one_replica(size, tmp_path):
     exchange = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}
     sync = [{"kind": "average", "every": 1}]
     tree = BASE | {"train": {"steps": 25, "dtype": "float64"}}
-    whole = trained(tree | {"exchange": {"kind": "dense"}}, [0]).outcomes[0]
+    reference = trained(tree | {"exchange": {"kind": "dense"}}, [0]).outcomes[0]
     nodes = [rank % 2 for rank in range(size)]
     parts = train(tree | {"exchange": exchange, "sync": sync}, size, tmp_path / "node", nodes)
-    assert parts[0].results["loss"] == pytest.approx(whole.results["loss"], rel=1e-10)
+    assert parts[0].results["loss"] == pytest.approx(reference.results["loss"], rel=1e-10)
 
 
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 0, 1, 1], [0, 1, 1]], ids=str)
@@ -175,11 +175,11 @@ def test_qsparse_between_nodes(node_of, tmp_path):
     exchange, size = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}, len(node_of)
     rule = {"kind": "qsparse", "every": 1, "density": 1.0, "value": "float32"}
     tree = BASE | {"train": {"steps": 25}, "exchange": exchange}
-    whole = trained(tree | {"exchange": {"kind": "dense"}}, [0]).outcomes[0]
+    reference = trained(tree | {"exchange": {"kind": "dense"}}, [0]).outcomes[0]
     parts = train(tree | {"sync": [rule]}, size, tmp_path / "node", node_of)
     # The mean of replicas is that of samples where nodes are equal; of unequal ones it only learns.
     if node_of.count(0) == node_of.count(1):
-        assert parts[0].results["loss"] == pytest.approx(whole.results["loss"], rel=1e-4)
+        assert parts[0].results["loss"] == pytest.approx(reference.results["loss"], rel=1e-4)
     tree |= {"sync": [{"kind": "qsparse", "every": 3, "density": 0.2}], "lr": {"base": 0.1}}
     tree["checkpoint"] = {"every_steps": 14}
     straight = trained(tree, node_of)
@@ -207,7 +207,7 @@ def test_qsparse_refuses_what_is_not_finite(tmp_path):
 
 
 @pytest.mark.parametrize("rule", ["leader, asynchronous", "elastic, asynchronous", "downpour"])
-def test_ranks_of_a_replica_stay_equal_at_their_own_pace(rule, tmp_path):
+def test_ranks_of_a_replica_stay_equal_in_asynchronous_training(rule, tmp_path):
     exchange = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}
     tree = BASE | {
         "exchange": exchange,
@@ -223,9 +223,9 @@ def test_ranks_of_a_replica_stay_equal_at_their_own_pace(rule, tmp_path):
             assert session.results["accuracy"] > 0.5
             return session.flat.params_P.clone()
 
-    found = run_threads(4, body, node_of=[0, 0, 1, 1])
-    assert torch.equal(found[0], found[1])
-    assert torch.equal(found[2], found[3])
+    result = run_threads(4, body, node_of=[0, 0, 1, 1])
+    assert torch.equal(result[0], result[1])
+    assert torch.equal(result[2], result[3])
 
 
 def test_clipping_leaves_the_weights_by_gradient_norm_as_they_are(tmp_path):
@@ -238,7 +238,7 @@ def test_clipping_leaves_the_weights_by_gradient_norm_as_they_are(tmp_path):
     assert norms[0] == pytest.approx(norms[1], rel=0.1)
 
 
-def test_record_keeps_the_last_consensus_distance(tmp_path):
+def test_metrics_keep_the_last_consensus_distance(tmp_path):
     """Distances are measured at steps 1, 8, 15, ..., and no line is written at one of these."""
     sync = [{"kind": "gossip", "graph": "ring", "measure_every": 7}]
     train(BASE | {"sync": sync}, 3, tmp_path / "run")
@@ -247,7 +247,7 @@ def test_record_keeps_the_last_consensus_distance(tmp_path):
     assert all(line["sync"]["0_gossip.consensus_distance"] > 0.0 for line in steps)
 
 
-def test_record_names_who_leads(tmp_path):
+def test_metrics_name_the_leader(tmp_path):
     train(BASE | {"sync": RULES["multi-leader"]}, 4, tmp_path / "run", [0, 0, 1, 1])
     step = lines(tmp_path / "run", "step")[-1]
     assert {"0_leader.leader", "1_leader.leader", "1_leader.leader_share"} <= step["sync"].keys()
@@ -258,13 +258,13 @@ def test_record_names_who_leads(tmp_path):
 
 @pytest.mark.parametrize("score", ["train_loss", "probe"])
 @pytest.mark.parametrize("partition", ["iid", "shard"])
-def test_fixed_shards_meet_an_election_by_training_loss(partition, score, tmp_path, capfd):
+def test_fixed_shards_with_an_election_by_training_loss(partition, score, tmp_path, capfd):
     rule = {"kind": "leader", "score": score}
     data = MLP["data"] | {"partition": partition}
     tree = BASE | {"data": data, "record": {"progress": "plain"}, "train": {"steps": 1}}
     train(tree | {"sync": [rule]}, 2, tmp_path / "run")
-    said = " ".join(capfd.readouterr().out.split())
-    assert ("training losses say whose samples are easiest" in said) == (
+    output = " ".join(capfd.readouterr().out.split())
+    assert ("training losses say whose samples are easiest" in output) == (
         partition == "shard" and score == "train_loss"
     )
 

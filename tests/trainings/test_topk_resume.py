@@ -1,4 +1,4 @@
-"""Runs with top-k exchange stop and go on: bit by bit, or with everything that waits conserved."""
+"""Runs with top-k exchange resume bitwise, or at another world size with residuals conserved."""
 
 from __future__ import annotations
 
@@ -62,18 +62,18 @@ def written(folder: Path, step: int, name: str) -> np.ndarray:
 
 
 def loaded(tree: dict[str, Any], node_of: list[int], folder: Path) -> dict[str, np.ndarray]:
-    """The same of what the exchanges hold after the checkpoint was taken back, by name."""
+    """Return the sums over ranks of the exchanges' pieces after a resume, by name."""
     config = from_mapping(tree)
 
     def rank_program(comm):
         with open_session(config, World(comm), Options(out=folder, resume="auto")) as session:
             tensors = session.exchange.state().tensors
-            held = [(name, placed) for name, placed in tensors.items() if placed.pieces]
-            return [(name, placed.pieces, placed.tensor.clone()) for name, placed in held]
+            stored = [(name, placed) for name, placed in tensors.items() if placed.pieces]
+            return [(name, placed.pieces, placed.tensor.clone()) for name, placed in stored]
 
     totals: dict[str, np.ndarray] = {}
-    for found in run_threads(len(node_of), rank_program, node_of=node_of):
-        for name, pieces, values in found:
+    for result in run_threads(len(node_of), rank_program, node_of=node_of):
+        for name, pieces, values in result:
             totals[name] = added(totals.get(name, np.zeros(0)), pieces, values)
     return totals
 
@@ -87,21 +87,23 @@ def added(total: np.ndarray, pieces: Any, values: torch.Tensor) -> np.ndarray:
     return total
 
 
-def assert_equal_sums(found: np.ndarray, expected: np.ndarray) -> None:
-    length = max(len(found), len(expected))
-    found, expected = (np.pad(v, (0, length - len(v))) for v in (found, expected))
+def assert_equal_sums(result: np.ndarray, expected: np.ndarray) -> None:
+    length = max(len(result), len(expected))
+    result, expected = (np.pad(v, (0, length - len(v))) for v in (result, expected))
     assert np.abs(expected).max() > 1e-3
-    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6 * np.abs(expected).max())
+    np.testing.assert_allclose(result, expected, rtol=0, atol=1e-6 * np.abs(expected).max())
 
 
 def assert_equal_checkpoints(first: Path, second: Path, step: int) -> None:
     names = {path.name for path in checkpoint(first, step).glob("*.safetensors")}
     assert names == {path.name for path in checkpoint(second, step).glob("*.safetensors")}
     for name in names:
-        one, other = (load_file(checkpoint(folder, step) / name) for folder in (first, second))
-        assert one.keys() == other.keys()
-        for key in one:
-            assert one[key].numpy().tobytes() == other[key].numpy().tobytes(), (name, key)
+        first_tensors, other = (
+            load_file(checkpoint(folder, step) / name) for folder in (first, second)
+        )
+        assert first_tensors.keys() == other.keys()
+        for key in first_tensors:
+            assert first_tensors[key].numpy().tobytes() == other[key].numpy().tobytes(), (name, key)
 
 
 @pytest.mark.parametrize(
@@ -119,21 +121,21 @@ def assert_equal_checkpoints(first: Path, second: Path, step: int) -> None:
 )
 def test_a_resumed_run_is_the_same_bit_by_bit(exchange, node_of, tmp_path):
     config = tree(9, **exchange) | {"checkpoint": {"every_steps": 5}}
-    whole = trained(config, node_of)
-    parts = whole.left_at(5, tmp_path / "parts")
+    reference = trained(config, node_of)
+    parts = reference.left_at(5, tmp_path / "parts")
     train(config, node_of, parts, resume="auto")
-    assert step_losses(parts) == step_losses(whole.folder)
-    assert_equal_checkpoints(parts, whole.folder, 9)
+    assert step_losses(parts) == step_losses(reference.folder)
+    assert_equal_checkpoints(parts, reference.folder, 9)
 
 
 @pytest.mark.parametrize("node_of", [FOUR, [0, 0, 1]], ids=str)
 def test_with_adamw_too(node_of, tmp_path):
     config = tree(9) | {"optimiser": ADAMW, "lr": {"base": 0.01}, "checkpoint": {"every_steps": 5}}
-    whole = trained(config, node_of)
-    parts = whole.left_at(5, tmp_path / "parts")
+    reference = trained(config, node_of)
+    parts = reference.left_at(5, tmp_path / "parts")
     train(config, node_of, parts, resume="auto")
-    assert step_losses(parts) == step_losses(whole.folder)
-    assert_equal_checkpoints(parts, whole.folder, 9)
+    assert step_losses(parts) == step_losses(reference.folder)
+    assert_equal_checkpoints(parts, reference.folder, 9)
     assert step_losses(parts)[8] < step_losses(parts)[1]
 
 
@@ -171,7 +173,7 @@ CHANGES = [
 
 
 @pytest.mark.parametrize(("first", "before", "second", "after", "keys"), CHANGES, ids=str)
-def test_what_waits_is_conserved(first, before, second, after, keys, tmp_path):
+def test_residuals_are_conserved(first, before, second, after, keys, tmp_path):
     folder = trained(tree(4, algorithm=first), before).left_at(4, tmp_path / "run")
     again = tree(6, algorithm=second, **keys)
     for name, total in loaded(again, after, folder).items():
@@ -199,9 +201,7 @@ TWO_EACH = [0, 0, 1, 1, 2, 2, 3, 3]
     ],
     ids=str,
 )
-def test_what_waits_in_replicas_keeps_its_mean_over_them(
-    exchange, nodes, before, after, share, tmp_path
-):
+def test_residuals_of_replicas_keep_their_mean(exchange, nodes, before, after, share, tmp_path):
     """Groups of nodes are the replicas; a new one starts at the mean of the old ones."""
     groups = {"topology": {"groups": f"nodes:{nodes}"}, "sync": [{"kind": "leader", "every": 3}]}
     start = tree(4) | groups | {"exchange": exchange | {"scope": "group"}}
@@ -289,5 +289,5 @@ def test_a_replica_without_samples_stays_as_it_is(tmp_path):
     for rank, stays in zip(FOUR, (True, True, False, False), strict=True):
         file = f"rank-{rank:05d}.safetensors"
         before, after = (load_file(checkpoint(tmp_path, step) / file) for step in (2, 3))
-        held = [key for key in before if key.startswith(("model/", "exchange/"))]
-        assert all(before[key].equal(after[key]) for key in held) == stays
+        stored = [key for key in before if key.startswith(("model/", "exchange/"))]
+        assert all(before[key].equal(after[key]) for key in stored) == stays

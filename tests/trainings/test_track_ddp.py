@@ -1,4 +1,4 @@
-"""A script with DDP and a DataLoader of its own, on two ranks: stopped in mid-epoch, continued."""
+"""A script with DDP and its own DataLoader on two ranks is stopped in mid-epoch and resumes."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ dist.destroy_process_group()
 """
 
 
-def test_it_goes_on_to_the_last_bit(run_ranks, tmp_path):
+def test_it_resumes_bitwise(run_ranks, tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
 
     def start(name, stop_at):
@@ -78,7 +78,7 @@ def test_it_goes_on_to_the_last_bit(run_ranks, tmp_path):
     ended = start("parts", 0)
     assert ended.returncode == 0, ended.stderr
     for rank in range(2):
-        whole, parts = (tmp_path / f"{name}-seen.{rank}" for name in ("whole", "parts"))
-        assert parts.read_text() == whole.read_text()
+        reference, parts = (tmp_path / f"{name}-seen.{rank}" for name in ("whole", "parts"))
+        assert parts.read_text() == reference.read_text()
     status = json.loads((tmp_path / "parts" / "status.json").read_text())
     assert (status["step"], status["samples"], status["epoch"]) == (21, 306, pytest.approx(3.0))

@@ -1,4 +1,4 @@
-"""A loop of one's own that is stopped and started again ends as if nothing had happened."""
+"""A custom training loop that is stopped and resumed ends like an uninterrupted one."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Noisy(Dataset):
 
 
 def script(comm, out: Path, stop_at: int | None = None, *, plain: bool = False, dropout=0.3):
-    """As people write it, behind four lines more."""
+    """Run a typical training loop with hpctrain's four extra lines."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(5, 16), nn.Tanh(), nn.Dropout(dropout), nn.Linear(16, 1))
     model = model.double()
@@ -77,23 +77,23 @@ def stopped(size: int, out: Path, stop_at: int, **options) -> None:
 
 @pytest.mark.parametrize("plain", [False, True])
 @pytest.mark.parametrize("stop_at", [3, 5, 12])
-def test_a_stopped_script_goes_on_to_the_last_bit(tmp_path, stop_at, plain):
+def test_a_stopped_script_resumes_bitwise(tmp_path, stop_at, plain):
     """In the middle of an epoch and at its end, also where its own loop counts from 0."""
-    whole = run_threads(2, lambda comm: script(comm, tmp_path / "whole", plain=plain))
+    reference = run_threads(2, lambda comm: script(comm, tmp_path / "whole", plain=plain))
     stopped(2, tmp_path / "parts", stop_at, plain=plain)
     parts = run_threads(2, lambda comm: script(comm, tmp_path / "parts", plain=plain))
-    for one, other in zip(whole, parts, strict=True):
-        assert other[0] == one[0][stop_at:]
-        np.testing.assert_array_equal(one[1], other[1])
+    for expected, other in zip(reference, parts, strict=True):
+        assert other[0] == expected[0][stop_at:]
+        np.testing.assert_array_equal(expected[1], other[1])
     assert "complete (attempt 2)" in status(tmp_path / "parts")
 
 
 @pytest.mark.parametrize("sizes", [(2, 3), (3, 1)])
-def test_it_goes_on_with_other_ranks(tmp_path, sizes):
-    whole = run_threads(1, lambda comm: script(comm, tmp_path / "whole", dropout=0.0))
+def test_it_resumes_at_another_world_size(tmp_path, sizes):
+    reference = run_threads(1, lambda comm: script(comm, tmp_path / "whole", dropout=0.0))
     stopped(sizes[0], tmp_path / "parts", 8, dropout=0.0)
     parts = run_threads(sizes[1], lambda comm: script(comm, tmp_path / "parts", dropout=0.0))
-    np.testing.assert_allclose(parts[0][1], whole[0][1], rtol=1e-9, atol=1e-12)
+    np.testing.assert_allclose(parts[0][1], reference[0][1], rtol=1e-9, atol=1e-12)
 
 
 @pytest.mark.parametrize("loop", ["steps", "epochs"])
@@ -113,13 +113,13 @@ def test_a_loop_without_a_loader(tmp_path, loop):
                     sync._script.tracking._keeper.stop._stop_file_seen = True
             return model.weight.tolist()
 
-    whole = run_threads(2, lambda comm: rank_program(comm, tmp_path / "whole"))
+    reference = run_threads(2, lambda comm: rank_program(comm, tmp_path / "whole"))
     with pytest.raises(RankError):
         run_threads(2, lambda comm: rank_program(comm, tmp_path / "parts", stop_at=4))
-    assert run_threads(2, lambda comm: rank_program(comm, tmp_path / "parts")) == whole
+    assert run_threads(2, lambda comm: rank_program(comm, tmp_path / "parts")) == reference
 
 
-def test_what_stands_behind_the_batches_has_the_last_one(tmp_path):
+def test_code_after_the_batch_loop_sees_the_last_batch(tmp_path):
     """A script that is stopped in the last batch of an epoch still has its loss there."""
 
     def rank_program(comm, stop_at=None):
@@ -145,10 +145,10 @@ def test_what_stands_behind_the_batches_has_the_last_one(tmp_path):
 
 
 class Average:
-    """As people write it: it keeps the tensors that it is given, and changes them."""
+    """A typical EMA helper: it keeps the tensors that it is given, and changes them."""
 
-    def __init__(self, **more):
-        self.state = {"mean": torch.zeros(2), **more}
+    def __init__(self, **extra):
+        self.state = {"mean": torch.zeros(2), **extra}
 
     def state_dict(self):
         return self.state
@@ -157,32 +157,32 @@ class Average:
         self.state = state
 
 
-def test_an_object_may_keep_what_it_is_given_where_its_own_tensors_are():
-    there = Average(mean=torch.zeros(2, device="meta"))
-    Kept("mean", there).load_state(Kept("mean", Average()).state())
-    assert there.state["mean"].device.type == "meta"
+def test_loaded_tensors_are_on_the_objects_device_and_may_be_kept():
+    on_meta = Average(mean=torch.zeros(2, device="meta"))
+    Kept("mean", on_meta).load_state(Kept("mean", Average()).state())
+    assert on_meta.state["mean"].device.type == "meta"
     saved = Kept("mean", Average()).state()
-    here = Average()
-    Kept("mean", here).load_state(saved)
-    here.state["mean"] += 1
-    Kept("mean", here).load_state(saved)
-    assert not here.state["mean"].any()
+    on_cpu = Average()
+    Kept("mean", on_cpu).load_state(saved)
+    on_cpu.state["mean"] += 1
+    Kept("mean", on_cpu).load_state(saved)
+    assert not on_cpu.state["mean"].any()
 
 
-@pytest.mark.parametrize("told", [True, False])
-def test_each_training_of_a_script_needs_a_folder(told, tmp_path, monkeypatch):
+@pytest.mark.parametrize("named_folder", [True, False])
+def test_each_training_of_a_script_needs_a_folder(named_folder, tmp_path, monkeypatch):
     monkeypatch.setattr(sys.modules["__main__"], "__file__", "train.py", raising=False)
-    if told:
+    if named_folder:
         monkeypatch.setenv("HPCTRAIN_OUT", str(tmp_path / "told"))
 
     def rank_program(comm):
         for fold in range(3):
             with attach(nn.Linear(3, 1), comm=comm) as sync:
-                sync.track(out=tmp_path / str(fold) if told or fold < 2 else None)
+                sync.track(out=tmp_path / str(fold) if named_folder or fold < 2 else None)
 
     with pytest.raises(RankError, match="trains several times"):
         run_threads(1, rank_program)
-    assert len(list(tmp_path.iterdir())) == (1 if told else 2)
+    assert len(list(tmp_path.iterdir())) == (1 if named_folder else 2)
 
 
 def test_a_cell_of_a_notebook_is_run_again(tmp_path, monkeypatch):
@@ -198,7 +198,7 @@ def test_a_cell_of_a_notebook_is_run_again(tmp_path, monkeypatch):
 
 
 def apart_by_time(comm, sync, loader):
-    """As where each rank looks at its own clock."""
+    """Let the ranks drift apart, as when each checks its local time."""
     for _ in loader:
         if loader.batch == 1 + comm.rank:
             break
@@ -229,7 +229,7 @@ def apart_by_an_evaluation(comm, sync, loader):
         (apart_by_an_evaluation, False),
     ],
 )
-def test_ranks_that_are_a_batch_apart_are_told(loop, tracked, tmp_path):
+def test_ranks_that_are_a_batch_apart_are_reported(loop, tracked, tmp_path):
     def rank_program(comm):
         loader = share(DataLoader(Subset(Noisy(), range(9)), 4), comm=comm)
         with attach(nn.Linear(5, 1).double(), comm=comm) as sync:
@@ -243,11 +243,11 @@ def test_ranks_that_are_a_batch_apart_are_told(loop, tracked, tmp_path):
 
 
 def test_gradients_that_wait_for_an_update_are_not_lost(tmp_path):
-    """As people gather them in one process."""
+    """The loop accumulates gradients as a single-process script would."""
 
     def rank_program(comm, out, stop_at=None):
         torch.manual_seed(0)
-        model, taken = nn.Linear(5, 1).double(), 0
+        model, n_batches = nn.Linear(5, 1).double(), 0
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         loader = share(DataLoader(Noisy(), 5, shuffle=True), comm=comm)
         with attach(model, optimizer, comm=comm) as sync:
@@ -258,25 +258,25 @@ def test_gradients_that_wait_for_an_update_are_not_lost(tmp_path):
                     if number % 3 == 0:
                         optimizer.step()
                         optimizer.zero_grad()
-                    taken += 1
-                    if taken == stop_at:
+                    n_batches += 1
+                    if n_batches == stop_at:
                         sync._script.tracking._keeper.stop._stop_file_seen = True
         return model.weight.tolist()
 
-    whole = run_threads(1, lambda comm: rank_program(comm, "whole"))
+    reference = run_threads(1, lambda comm: rank_program(comm, "whole"))
     with pytest.raises(RankError):
         run_threads(1, lambda comm: rank_program(comm, "parts", stop_at=2))
-    assert run_threads(1, lambda comm: rank_program(comm, "parts")) == whole
+    assert run_threads(1, lambda comm: rank_program(comm, "parts")) == reference
 
 
 @pytest.mark.parametrize("in_epochs", [False, True])
 @pytest.mark.parametrize("stop_at", [1, 3])
 def test_a_batch_that_was_looked_at_before_the_loop(stop_at, in_epochs, tmp_path):
-    """As for a picture of the model, or a line about each epoch: the next start looks too."""
+    """Scripts peek at a batch to draw the model or log an epoch; so does the next launch."""
 
     def rank_program(comm, out, stop_at=None):
         torch.manual_seed(0)
-        model, seen = nn.Linear(5, 1).double(), []
+        model, observed = nn.Linear(5, 1).double(), []
         loader = share(DataLoader(Noisy(), 15, shuffle=True), comm=comm)
         with attach(model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm) as sync:
             sync.track(loader=loader, out=tmp_path / out)
@@ -287,18 +287,18 @@ def test_a_batch_that_was_looked_at_before_the_loop(stop_at, in_epochs, tmp_path
                 for x, _ in loader:
                     model(x).square().mean().backward()
                     sync.step()
-                    seen.append(x.sum().item())
-                    if len(seen) == stop_at:
+                    observed.append(x.sum().item())
+                    if len(observed) == stop_at:
                         sync._script.tracking._keeper.stop._stop_file_seen = True
-        return seen
+        return observed
 
-    (whole,) = run_threads(1, lambda comm: rank_program(comm, "whole"))
+    (reference,) = run_threads(1, lambda comm: rank_program(comm, "whole"))
     with pytest.raises(RankError):
         run_threads(1, lambda comm: rank_program(comm, "parts", stop_at=stop_at))
-    assert run_threads(1, lambda comm: rank_program(comm, "parts")) == [whole[stop_at:]]
+    assert run_threads(1, lambda comm: rank_program(comm, "parts")) == [reference[stop_at:]]
 
 
-def test_a_script_that_has_changed_is_told(tmp_path):
+def test_a_changed_script_is_reported(tmp_path):
     def rank_program(comm, width, kind, groups=1):
         model = nn.Linear(width, 1)
         optimizer = kind([{"params": [p]} for p in model.parameters()][:groups], lr=0.1)
@@ -329,15 +329,15 @@ def test_a_model_is_attached_once_and_before_track(tmp_path):
             run_threads(1, lambda comm, late=late: rank_program(comm, late))
 
 
-@pytest.mark.parametrize(("own", "limit_s"), [("4h", 3600), ("30m", 1800)])
-def test_who_starts_a_script_names_its_folder_and_limit(own, limit_s, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("script_limit", "limit_s"), [("4h", 3600), ("30m", 1800)])
+def test_the_launcher_sets_the_folder_and_time_limit(script_limit, limit_s, tmp_path, monkeypatch):
     monkeypatch.setenv("HPCTRAIN_OUT", str(tmp_path / "told"))
     monkeypatch.setenv("HPCTRAIN_WALLTIME", "3600")
 
     def rank_program(comm):
         model = nn.Linear(3, 1)
         with attach(model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm) as sync:
-            sync.track(out=tmp_path / "own", walltime=own)
+            sync.track(out=tmp_path / "own", walltime=script_limit)
             return sync._script.tracking._keeper.stop.end_s
 
     (end_s,) = run_threads(1, rank_program)

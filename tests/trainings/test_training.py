@@ -88,10 +88,10 @@ def test_continued_at_other_sizes_equals_one_run(tmp_path):
 def test_resume_is_bitwise_with_dropout(tmp_path):
     tree = MLP | {"model": {"kind": "mlp", "widths": [24], "dropout": 0.3}}
     tree |= {"lr": {"base": 0.1}, "checkpoint": {"every_steps": 16}}
-    whole = trained(tree, [0, 0, 0])
-    parts = whole.left_at(16, tmp_path / "parts")
+    reference = trained(tree, [0, 0, 0])
+    parts = reference.left_at(16, tmp_path / "parts")
     train_threads(tree, 3, parts, resume="auto")
-    assert step_losses(parts) == step_losses(whole.folder)
+    assert step_losses(parts) == step_losses(reference.folder)
 
 
 def test_fewer_samples_than_ranks(tmp_path):
@@ -107,32 +107,32 @@ def test_dry_run_takes_one_batch_and_writes_no_file(tmp_path, capsys):
     outcomes = train_threads(tree, 2, folder, dry_run=True)
     assert [(o.folder, o.step, o.complete) for o in outcomes] == [(None, 0, False)] * 2
     assert not folder.exists()
-    said = capsys.readouterr().out
-    assert "one batch of 50 samples" in said
-    assert re.search(r"at most .* on rank 0: parameters .*, gradients .*, optimiser ", said)
+    output = capsys.readouterr().out
+    assert "one batch of 50 samples" in output
+    assert re.search(r"at most .* on rank 0: parameters .*, gradients .*, optimiser ", output)
 
 
-class Slip(nn.Linear):
+class FailsInEval(nn.Linear):
     def per_sample_loss(self, inputs, targets):
         if not self.training:
             raise ValueError("planted: only in the evaluation")
         return self(inputs.flatten(1)).square().sum(1)
 
 
-def slip(spec: Spec) -> nn.Module:
-    return Slip(64, spec.n_outputs)
+def fails_in_eval(spec: Spec) -> nn.Module:
+    return FailsInEval(64, spec.n_outputs)
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
-def test_a_slip_in_the_evaluation_ends_a_run_before_its_first_step(tmp_path, dry_run):
-    tree = MLP | {"model": {"kind": f"{__name__}:slip"}}
+def test_a_bug_in_the_evaluation_ends_a_run_before_its_first_step(tmp_path, dry_run):
+    tree = MLP | {"model": {"kind": f"{__name__}:fails_in_eval"}}
     with pytest.raises(RankError) as failed:
         train_threads(tree, 2, tmp_path / "run", dry_run=dry_run)
     assert "planted" in str(failed.value)
     assert not losses(tmp_path / "run")
 
 
-class TooLarge(Slip):
+class TooLarge(FailsInEval):
     def forward(self, inputs):
         if self.training:
             raise torch.cuda.OutOfMemoryError("CUDA out of memory. Tried to allocate 2 GiB.")
@@ -146,13 +146,13 @@ def too_large(spec: Spec) -> nn.Module:
     return TooLarge(64, spec.n_outputs)
 
 
-def test_out_of_memory_says_what_takes_less(tmp_path):
+def test_out_of_memory_suggests_how_to_use_less(tmp_path):
     tree = MLP | {"model": {"kind": f"{__name__}:too_large"}, "optimiser": {"momentum": 0.9}}
     with pytest.raises(RankError) as caught:
         train_threads(tree, 2, tmp_path / "run")
-    said = str(caught.value)
-    assert "Tried to allocate 2 GiB. What to do: optimiser.sharded = true; " in said
-    assert "batch.micro_batch = 12 (the same update in more passes); train.recompute" in said
+    output = str(caught.value)
+    assert "Tried to allocate 2 GiB. What to do: optimiser.sharded = true; " in output
+    assert "batch.micro_batch = 12 (the same update in more passes); train.recompute" in output
 
 
 def greedy(spec: Spec) -> nn.Module:
@@ -162,7 +162,7 @@ def greedy(spec: Spec) -> nn.Module:
 @pytest.mark.parametrize(
     "model", [{"kind": "mlp", "widths": [10**15]}, {"kind": f"{__name__}:greedy"}]
 )
-def test_a_model_that_does_not_fit_at_all_is_told_as_such(tmp_path, model):
+def test_a_model_that_does_not_fit_at_all_is_reported_as_such(tmp_path, model):
     with pytest.raises(RankError, match="of the node does not suffice before the first step"):
         train_threads(MLP | {"model": model}, 1, tmp_path / "run")
 
@@ -185,7 +185,7 @@ GROWING = {"kind": "adabatch", "batch_max": 24}
 
 
 @pytest.mark.parametrize(
-    ("ranks", "tree", "taken"),
+    ("ranks", "tree", "batch_sizes"),
     [
         (2, few({"batch_global": 6}, {"epochs": 1}), [6] * 4 + [5, 2]),
         (2, few({"batch_global": 6} | GROWING, {"epochs": 1}), [6] * 4 + [5, 2]),
@@ -200,9 +200,9 @@ GROWING = {"kind": "adabatch", "batch_max": 24}
         ),
     ],
 )
-def test_batch_normalisation_meets_no_single_sample(tmp_path, ranks, tree, taken):
+def test_batch_norm_never_gets_a_single_sample(tmp_path, ranks, tree, batch_sizes):
     train_threads(tree, ranks, tmp_path / "run")
-    assert [line["batch_global"] for line in lines(tmp_path / "run")] == taken
+    assert [line["batch_global"] for line in lines(tmp_path / "run")] == batch_sizes
 
 
 def test_a_batch_with_single_samples_is_refused_with_a_way_that_works(tmp_path):
@@ -239,8 +239,8 @@ def test_a_batch_that_has_grown_leaves_no_single_sample(tmp_path):
         "record": {"every_steps": 1},
     }
     train_threads(tree, 2, tmp_path / "run")
-    taken = [line["batch_global"] for line in lines(tmp_path / "run")]
-    assert taken == [32] * 7 + [18] + [48] * 4 + [46, 4]
+    batch_sizes = [line["batch_global"] for line in lines(tmp_path / "run")]
+    assert batch_sizes == [32] * 7 + [18] + [48] * 4 + [46, 4]
 
 
 class Branched(nn.Module):
@@ -275,7 +275,7 @@ def test_parameters_that_no_loss_reaches_are_named_and_stay_as_they_are(optimise
     assert not torch.equal(model["used.weight"], torch.ones(10, 64).to(model["used.weight"]))
 
 
-class Words(nn.Module):
+class SparseEmbedding(nn.Module):
     def __init__(self, sparse: bool) -> None:
         super().__init__()
         self.table = nn.Embedding(17, 10, sparse=sparse)
@@ -284,30 +284,30 @@ class Words(nn.Module):
         return self.table((16 * pixels.flatten(1)).long()).sum(1)
 
 
-def words(spec: Spec, *, sparse: bool) -> nn.Module:
-    return Words(sparse)
+def sparse_embedding(spec: Spec, *, sparse: bool) -> nn.Module:
+    return SparseEmbedding(sparse)
 
 
 def test_sparse_gradients_train_as_dense_ones():
-    found = []
+    result = []
     for sparse in (False, True):
-        model = {"kind": f"{__name__}:words", "args": {"sparse": sparse}}
-        found.append(losses_of(MLP | {"model": model, "lr": {"base": 0.01}}, 2))
-    assert found[0] == found[1]
+        model = {"kind": f"{__name__}:sparse_embedding", "args": {"sparse": sparse}}
+        result.append(losses_of(MLP | {"model": model, "lr": {"base": 0.01}}, 2))
+    assert result[0] == result[1]
 
 
-def test_bfloat16_on_a_cpu_only_where_that_is_asked_for(tmp_path):
+def test_bfloat16_on_a_cpu_only_if_configured(tmp_path):
     tree = MLP | {"train": {"steps": 3, "precision": "bfloat16", "device": "auto"}}
     with pytest.raises(Exception, match="this run is on the CPU"):
         train_threads(tree, 1, tmp_path / "run")
     assert not (tmp_path / "run").exists()
-    found = {}
+    result = {}
     for precision in ("bfloat16", "float32"):
         train = {"steps": 3, "precision": precision, "device": "cpu"}
         train_threads(MLP | {"train": train}, 1, tmp_path / precision)
-        found[precision] = losses(tmp_path / precision)[1]
-    assert found["bfloat16"] != found["float32"]
-    assert found["bfloat16"] == pytest.approx(found["float32"], rel=1e-2)
+        result[precision] = losses(tmp_path / precision)[1]
+    assert result["bfloat16"] != result["float32"]
+    assert result["bfloat16"] == pytest.approx(result["float32"], rel=1e-2)
 
 
 def test_a_short_last_batch_counts_by_its_true_size(tmp_path):
@@ -331,11 +331,11 @@ def test_divergence_is_refused_before_the_update(tmp_path):
 
 
 def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monkeypatch):
-    silenced, told, sessions = [], [], []
+    silenced, logged, sessions = [], [], []
     monkeypatch.setattr(Watchdog, "silence", lambda self: silenced.append(1))
 
     def rank_main(comm):
-        world = World(comm, before_abort=told.append)
+        world = World(comm, before_abort=logged.append)
         for name in ("good", "failed"):
             options = Options(out=tmp_path / name)
             with suppress(NonFinite), open_session(from_mapping(MLP), world, options) as session:
@@ -345,7 +345,7 @@ def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monke
 
     run_threads(1, rank_main)
     gc.collect()
-    assert (len(silenced), len(told), sessions[0]()) == (2, 2, None)
+    assert (len(silenced), len(logged), sessions[0]()) == (2, 2, None)
 
 
 @pytest.mark.parametrize(
@@ -362,9 +362,9 @@ def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monke
 )
 def test_a_complete_run_leaves_its_model_also_without_a_last_checkpoint(tmp_path, tree):
     tree = MLP | {"lr": {"base": 0.1}} | tree
-    whole = load_file(trained(tree, [0, 0]).folder / "model.safetensors")
+    reference = load_file(trained(tree, [0, 0]).folder / "model.safetensors")
     tree |= {"checkpoint": {"at_end": False}}
     short = tree["train"] | {"steps": 4}
     train_threads(tree | {"train": short}, 2, tmp_path / "run")
     train_threads(tree, 2, tmp_path / "run", resume="auto")
-    torch.testing.assert_close(load_file(tmp_path / "run" / "model.safetensors"), whole)
+    torch.testing.assert_close(load_file(tmp_path / "run" / "model.safetensors"), reference)

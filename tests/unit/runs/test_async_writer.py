@@ -1,4 +1,4 @@
-"""File work beside the training: order, once, errors, and that nobody waits."""
+"""The background writer: order of tasks, merging of repeats, errors, and never blocking."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from hpctrain.runs.metrics.jsonl import read
 from hpctrain.runs.metrics.metrics_file import Recorder
 
 
-def free() -> None:
-    """The folder is ours."""
+def lease_ok() -> None:
+    """Stand in for a lease check that passes."""
 
 
 def test_work_is_done_in_order_and_never_waited_for():
@@ -30,7 +30,7 @@ def test_work_is_done_in_order_and_never_waited_for():
     def second():
         done.append("second")
 
-    with Writer(free) as writer:
+    with Writer(lease_ok) as writer:
         writer.ask(slow)
         assert began.wait(30)
         for _ in range(1000):
@@ -44,28 +44,28 @@ def test_work_is_done_in_order_and_never_waited_for():
     assert done[3:] == ["first"], "leaving waits for the rest"
 
 
-def test_who_waits_does_not_wait_for_what_others_ask_meanwhile():
-    """On a slow file system a training loop asks faster than files are written."""
+def test_wait_ignores_tasks_submitted_later():
+    """On a slow file system a training loop submits tasks faster than files are written."""
     ended = threading.Event()
-    with Writer(free) as writer:
+    with Writer(lease_ok) as writer:
 
-        def ask_again():
+        def resubmit():
             if not ended.is_set():
-                writer.ask(ask_again)
+                writer.ask(resubmit)
 
-        writer.ask(ask_again)
+        writer.ask(resubmit)
         for _ in range(20):
             writer.wait()
         ended.set()
 
 
-def test_an_error_reaches_who_asks_next_and_the_rest_is_still_written():
+def test_an_error_is_raised_at_the_next_submit_and_other_tasks_still_run():
     done = []
 
     def fails():
         raise ValueError("planted")
 
-    writer = Writer(free).__enter__()
+    writer = Writer(lease_ok).__enter__()
     writer.ask(fails)
     with pytest.raises(ValueError, match="planted"):
         writer.wait()
@@ -96,7 +96,7 @@ def test_a_folder_that_is_lost_gets_nothing_more(tmp_path):
     assert [line["text"] for line in read(tmp_path / "metrics.jsonl")] == ["mine"]
 
 
-def test_lines_wait_while_the_claim_cannot_be_renewed(tmp_path, caplog):
+def test_lines_are_buffered_while_the_lease_cannot_be_renewed(tmp_path, caplog):
     down = threading.Event()
 
     def hold():

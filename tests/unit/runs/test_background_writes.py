@@ -1,4 +1,4 @@
-"""Writing a checkpoint's tensors leaves the interpreter to the thread that trains."""
+"""Writing a checkpoint's tensors releases the GIL for the training thread."""
 
 import sys
 import threading

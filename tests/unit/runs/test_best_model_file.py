@@ -1,4 +1,4 @@
-"""The best model reaches the disk, also where that is full when it is found."""
+"""The best model reaches the disk, even if the disk is full when it is found."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from hpctrain.transport.threads import RankError, run_threads
 @pytest.fixture
 def disk(monkeypatch):
     """Takes no best model while `free` is False; evaluations get worse from the first one on."""
-    made, write = types.SimpleNamespace(free=True, tries=0), run_logger.write_model
+    fake_disk, write = types.SimpleNamespace(free=True, tries=0), run_logger.write_model
 
     def write_where_free(tensors, out):
-        made.tries += 1
-        if not made.free:
+        fake_disk.tries += 1
+        if not fake_disk.free:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         write(tensors, out)
 
@@ -35,7 +35,7 @@ def disk(monkeypatch):
     users.worse = lambda outputs, targets: {"score": -outputs.norm().item()}
     monkeypatch.setitem(sys.modules, "users", users)
     monkeypatch.setattr(run_logger, "write_model", write_where_free)
-    return made
+    return fake_disk
 
 
 def train(folder, resume="never", **checkpoint):
@@ -55,7 +55,7 @@ def train(folder, resume="never", **checkpoint):
     return load_file(folder / "best.safetensors")
 
 
-def test_a_best_model_that_found_no_room_is_written_again(disk, tmp_path, monkeypatch):
+def test_the_best_model_is_written_again_after_a_full_disk(disk, tmp_path, monkeypatch):
     expected = train(tmp_path / "whole")
     assert lines(tmp_path / "whole", "eval")[-1]["best_step"] == 3
     keep = run_logger.Journal.keep_best
@@ -68,21 +68,21 @@ def test_a_best_model_that_found_no_room_is_written_again(disk, tmp_path, monkey
 
     monkeypatch.setattr(run_logger.Journal, "keep_best", keep_on_a_full_disk)
     disk.tries = 0
-    found = train(tmp_path / "full")
+    outcome = train(tmp_path / "full")
     assert disk.tries == 2
-    assert all(found[name].equal(tensor) for name, tensor in expected.items())
+    assert all(outcome[name].equal(tensor) for name, tensor in expected.items())
 
 
 def test_no_checkpoint_is_ahead_of_a_best_model_that_is_not_on_disk(disk, tmp_path):
-    """Or a run that continues from it would never have that model again."""
+    """Otherwise a run that resumes from it would have lost that model."""
     expected = train(tmp_path / "whole")
     disk.free = False
     with pytest.raises(WriteError, match="No space left on device"):
         train(tmp_path / "full", every_steps=4)
     assert not list((tmp_path / "full/checkpoints").glob("step-*"))
     disk.free = True
-    found = train(tmp_path / "full", "auto", every_steps=4)
-    assert all(found[name].equal(tensor) for name, tensor in expected.items())
+    outcome = train(tmp_path / "full", "auto", every_steps=4)
+    assert all(outcome[name].equal(tensor) for name, tensor in expected.items())
 
 
 def test_a_run_whose_best_model_is_not_on_disk_is_not_complete(disk, tmp_path):

@@ -30,7 +30,7 @@ SHARDED = 11
 
 
 class Ranks:
-    """Ranks as threads with a blocking maximum, no more."""
+    """Simulates ranks as threads that offer only a blocking max all-reduce."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -64,11 +64,11 @@ class Ranks:
         return results
 
 
-def whole(step: int) -> torch.Tensor:
+def full_vector(step: int) -> torch.Tensor:
     return torch.arange(SHARDED, dtype=torch.float32) + 100 * step
 
 
-def parts_of(rank: int, size: int, step: int) -> dict[str, State]:
+def make_states(rank: int, size: int, step: int) -> dict[str, State]:
     start, end = shard_bounds(SHARDED, rank, size)
     weight = torch.arange(6, dtype=torch.float64).reshape(2, 3) + step
     residual = torch.full((4,), float(rank + 1) + step, dtype=torch.float32)
@@ -78,7 +78,7 @@ def parts_of(rank: int, size: int, step: int) -> dict[str, State]:
             "residual": Placed(residual, "per_rank", "sum"),
             "velocity": Placed(residual * 2, "per_rank", "mean"),
             "random": Placed(torch.tensor([rank, step], dtype=torch.uint8), "per_rank", "reset"),
-            "moment": Placed(whole(step)[start:end], "shard"),
+            "moment": Placed(full_vector(step)[start:end], "shard"),
         }
     )
     return {"model": model, "exchange": exchange}
@@ -92,22 +92,22 @@ def write(folder: Path, size: int, steps: list[int], **options) -> list:
     def rank_main(rank: int):
         saver = Checkpointer(folder, config, rank=rank, size=size, attempt=1)
         for step in steps:
-            saver.save(step, parts_of(rank, size, step))
+            saver.save(step, make_states(rank, size, step))
             outcome = saver.drain(ranks.reduce_max(rank))
         return outcome
 
     return ranks.run(rank_main)
 
 
-def single(folder: Path, **options) -> Checkpointer:
+def single_rank_saver(folder: Path, **options) -> Checkpointer:
     return Checkpointer(folder, CheckpointConfig(**options), rank=0, size=1, attempt=1)
 
 
-def alone(vector: np.ndarray) -> None:
-    """The maximum over one rank."""
+def reduce_single_rank(vector: np.ndarray) -> None:
+    """Do nothing, which is the max all-reduce of a single rank."""
 
 
-def same(a: torch.Tensor, b: torch.Tensor) -> bool:
+def is_bitwise_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
     bits = [t.contiguous().reshape(-1).view(torch.uint8) for t in (a, b)]
     return a.dtype == b.dtype and a.shape == b.shape and torch.equal(*bits)
 
@@ -136,15 +136,15 @@ def test_every_dtype_and_shape_comes_back_bitwise(tmp_path):
         "int": 2**60 + 1, "float": 0.1 + 0.2, "one": 1.0, "nan": float("nan"), "inf": -float("inf"),
         "text": "ä\n", "yes": True, "none": None,
     }  # fmt: skip
-    saver = single(tmp_path)
+    saver = single_rank_saver(tmp_path)
     parts = {"all": State({k: Placed(t) for k, t in tensors.items()}, counters), "bare": State()}
     saver.save(3, parts)
-    assert saver.drain(alone).ok
+    assert saver.drain(reduce_single_rank).ok
     loaded = load(manifest.latest(tmp_path).path, 0, 1)
     assert set(loaded) == {"all", "bare"}
     assert set(loaded["all"].tensors) == set(tensors)
     for name, tensor in tensors.items():
-        assert same(loaded["all"].tensors[name].tensor, tensor), name
+        assert is_bitwise_equal(loaded["all"].tensors[name].tensor, tensor), name
     for name, value in counters.items():
         back = loaded["all"].counters[name]
         assert type(back) is type(value)
@@ -157,11 +157,11 @@ def test_snapshot_does_not_change_with_the_training(tmp_path, monkeypatch):
     real = snapshot.save_file
     monkeypatch.setattr(snapshot, "save_file", lambda *a: (go.wait(10), real(*a)))
     weight = torch.ones(1000)
-    saver = single(tmp_path)
+    saver = single_rank_saver(tmp_path)
     stall_s = saver.save(1, {"m": State({"w": Placed(weight)})})
     weight.zero_()
     go.set()
-    outcome = saver.drain(alone)
+    outcome = saver.drain(reduce_single_rank)
     assert outcome.stall_s == stall_s >= 0
     assert outcome.save_s >= stall_s
     assert load(tmp_path / "step-00000001", 0, 1)["m"].tensors["w"].tensor.sum() == 1000
@@ -176,11 +176,11 @@ def test_host_memory_is_reused_from_save_to_save():
 
 
 def test_reserve_allocates_before_the_first_save(tmp_path):
-    saver = single(tmp_path)
-    saver.reserve(parts_of(0, 1, 1))
+    saver = single_rank_saver(tmp_path)
+    saver.reserve(make_states(0, 1, 1))
     reserved = {key: t.data_ptr() for key, t in saver._host._buffers.items()}
-    saver.save(1, parts_of(0, 1, 1))
-    assert saver.drain(alone).ok
+    saver.save(1, make_states(0, 1, 1))
+    assert saver.drain(reduce_single_rank).ok
     assert {key: t.data_ptr() for key, t in saver._host._buffers.items()} == reserved
 
 
@@ -203,16 +203,16 @@ def test_files_of_a_checkpoint(tmp_path):
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_same_number_of_ranks_is_bitwise(tmp_path, size):
     assert all(outcome.ok for outcome in write(tmp_path, size, [5]))
-    found = manifest.latest(tmp_path)
-    assert (found.step, found.size, found.refused) == (5, size, ())
+    result = manifest.latest(tmp_path)
+    assert (result.step, result.size, result.refused) == (5, size, ())
     for rank in range(size):
-        loaded = load(found.path, rank, size)
-        for part, state in parts_of(rank, size, 5).items():
+        loaded = load(result.path, rank, size)
+        for part, state in make_states(rank, size, 5).items():
             assert loaded[part].counters == state.counters
             assert loaded[part].tensors.keys() == state.tensors.keys()
             for name, placed in state.tensors.items():
                 back = loaded[part].tensors[name]
-                assert same(back.tensor, placed.tensor)
+                assert is_bitwise_equal(back.tensor, placed.tensor)
                 assert (back.placement, back.resize) == (placed.placement, placed.resize)
 
 
@@ -241,8 +241,8 @@ def test_a_rank_opens_each_file_once_and_none_of_others_for_pieces_that_it_has(
 
     monkeypatch.setattr("builtins.open", noting)
     monkeypatch.setattr(Path, "open", noting)
-    found = load(path, 2, 4, parts(2))["p"].tensors
-    assert found["two"].tensor.tolist() == [2.0, 2.0]
+    loaded = load(path, 2, 4, parts(2))["p"].tensors
+    assert loaded["two"].tensor.tolist() == [2.0, 2.0]
     assert sorted(opened) == ["rank-00002.json", "rank-00002.safetensors", "state.json"]
 
 
@@ -257,14 +257,14 @@ def test_four_to_two_to_three_ranks(tmp_path):
     for state in two:
         assert state["exchange"].tensors["velocity"].tensor.tolist() == [15.0] * 4
         assert "random" not in state["exchange"].tensors
-        assert same(
+        assert is_bitwise_equal(
             state["model"].tensors["weight"].tensor,
-            parts_of(0, 1, 5)["model"].tensors["weight"].tensor,
+            make_states(0, 1, 5)["model"].tensors["weight"].tensor,
         )
         assert state["model"].counters == {"step": 5, "lr": 0.1 / 3}
     moments = [state["exchange"].tensors["moment"].tensor for state in two]
     assert [len(m) for m in moments] == [6, 5]
-    assert same(torch.cat(moments), whole(5))
+    assert is_bitwise_equal(torch.cat(moments), full_vector(5))
 
     ranks = Ranks(2)
 
@@ -279,7 +279,9 @@ def test_four_to_two_to_three_ranks(tmp_path):
     total = sum(tensors["residual"].tensor.double() for tensors in three)
     assert total.tolist() == [6.0 + 7 + 8 + 9] * 4
     assert three[2]["residual"].tensor.tolist() == [0.0] * 4
-    assert same(torch.cat([tensors["moment"].tensor for tensors in three]), whole(5))
+    assert is_bitwise_equal(
+        torch.cat([tensors["moment"].tensor for tensors in three]), full_vector(5)
+    )
     assert [len(tensors["moment"].tensor) for tensors in three] == [4, 4, 3]
 
 
@@ -291,19 +293,19 @@ def test_any_change_of_ranks_conserves_sum_and_shards(tmp_path, old, new):
     states = [load(path, rank, new)["exchange"].tensors for rank in range(new)]
     residual = sum(state["residual"].tensor for state in states)
     assert residual.tolist() == [float(sum(rank + 2 for rank in range(old)))] * 4
-    assert same(torch.cat([state["moment"].tensor for state in states]), whole(1))
+    assert is_bitwise_equal(torch.cat([state["moment"].tensor for state in states]), full_vector(1))
 
 
 def test_the_names_that_a_compiled_module_had_are_read_as_the_plain_ones(tmp_path):
     old = State({"param._orig_mod.0.weight": Placed(torch.ones(3))}, {"layout": "_orig_mod.0.w"})
-    saver = single(tmp_path)
+    saver = single_rank_saver(tmp_path)
     saver.save(1, {"model": old})
-    assert saver.drain(alone).ok
-    found = load(manifest.latest(tmp_path).path, 0, 1)["model"]
-    assert (list(found.tensors), found.counters) == (["param.0.weight"], {"layout": "0.w"})
+    assert saver.drain(reduce_single_rank).ok
+    loaded = load(manifest.latest(tmp_path).path, 0, 1)["model"]
+    assert (list(loaded.tensors), loaded.counters) == (["param.0.weight"], {"layout": "0.w"})
 
 
-def test_sum_of_different_shapes_says_what_to_do(tmp_path):
+def test_sum_of_different_shapes_fails_with_advice(tmp_path):
     ranks = Ranks(2)
 
     def save(rank: int):
@@ -346,9 +348,9 @@ def test_keep_prunes_the_oldest(tmp_path):
 
 def test_saving_a_step_again_replaces_it(tmp_path):
     for value in (1.0, 2.0):
-        saver = single(tmp_path)
+        saver = single_rank_saver(tmp_path)
         saver.save(9, {"m": State({"w": Placed(torch.full((3,), value))})})
-        assert saver.drain(alone).ok
+        assert saver.drain(reduce_single_rank).ok
     assert [path.name for path in tmp_path.iterdir()] == ["step-00000009"]
     assert load(tmp_path / "step-00000009", 0, 1)["m"].tensors["w"].tensor.tolist() == [2.0] * 3
 
@@ -403,11 +405,13 @@ def test_damage_is_reported_and_the_older_one_is_used(tmp_path, case):
     damage, message = DAMAGE[case]
     write(tmp_path, 2, [1, 2])
     damage(tmp_path / "step-00000002")
-    found = manifest.latest(tmp_path)
-    assert found.step == 1
-    assert [refusal.name for refusal in found.refused] == ["step-00000002"]
-    assert message in found.refused[0].reason
-    assert same(load(found.path, 1, 2)["exchange"].tensors["moment"].tensor, whole(1)[6:])
+    loaded = manifest.latest(tmp_path)
+    assert loaded.step == 1
+    assert [refusal.name for refusal in loaded.refused] == ["step-00000002"]
+    assert message in loaded.refused[0].reason
+    assert is_bitwise_equal(
+        load(loaded.path, 1, 2)["exchange"].tensors["moment"].tensor, full_vector(1)[6:]
+    )
 
 
 def test_every_byte_of_every_file_is_protected(tmp_path):
@@ -447,7 +451,7 @@ def test_a_manifest_cannot_name_files_outside(tmp_path):
         manifest.verify(folder)
 
 
-class Malice:
+class MaliciousPickle:
     def __init__(self, target: str) -> None:
         self.target = target
 
@@ -459,13 +463,13 @@ class Malice:
 def test_a_pickle_is_never_run(tmp_path, name):
     write(tmp_path / "run", 1, [1, 2])
     target = tmp_path / "pwned"
-    pickled = pickle.dumps(Malice(str(target)))
+    pickled = pickle.dumps(MaliciousPickle(str(target)))
     folder = tmp_path / "run" / "step-00000002"
     (folder / name).write_bytes(pickled)
-    found = manifest.latest(tmp_path / "run")
-    load(found.path, 0, 1)
+    loaded = manifest.latest(tmp_path / "run")
+    load(loaded.path, 0, 1)
     is_part_of_the_format = not name.endswith(("pt", "pkl"))
-    assert found.step == (1 if is_part_of_the_format else 2)
+    assert loaded.step == (1 if is_part_of_the_format else 2)
     # Even with a manifest that vouches for it, nothing runs it.
     files = json.loads((folder / "manifest.json").read_text())["files"]
     files[name] = manifest.fingerprint(folder / name)
@@ -482,10 +486,10 @@ def test_a_failing_rank_discards_on_all_and_keeps_the_old_one(tmp_path, monkeypa
     write(tmp_path, 3, [1])
     real = checkpoint.write_files
 
-    def full_disk(taken, folder):
-        if taken.rank == 2:
+    def full_disk(used, folder):
+        if used.rank == 2:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        real(taken, folder)
+        real(used, folder)
 
     monkeypatch.setattr(checkpoint, "write_files", full_disk)
     outcomes = write(tmp_path, 3, [2])
@@ -517,7 +521,7 @@ def test_on_error_stop_raises_on_all_ranks_alike(tmp_path):
     def rank_main(rank: int):
         config = CheckpointConfig(on_error="stop")
         saver = Checkpointer(blocked / "deeper", config, rank=rank, size=2, attempt=1)
-        saver.save(4, parts_of(rank, 2, 4))
+        saver.save(4, make_states(rank, 2, 4))
         reduce = ranks.reduce_max(rank)
         for _ in range(5000):
             vector = np.array(saver.numbers())
@@ -552,20 +556,20 @@ def test_polled_protocol_with_late_numbers(tmp_path):
                     events.append((step, "ok" if outcome.ok else "failed", outcome.step))
             if step <= 60 and saver.due(step):
                 events.append((step, "save", step))
-                saver.save(step, parts_of(rank, 3, step))
+                saver.save(step, make_states(rank, 3, step))
             reduce(posted)
             late = posted.tolist()
         return events
 
     events = ranks.run(rank_main)
     assert events[0] == events[1] == events[2]
-    saved = [step for _, what, step in events[0] if what == "save"]
-    done = [step for _, what, step in events[0] if what == "ok"]
+    saved = [step for _, event, step in events[0] if event == "save"]
+    done = [step for _, event, step in events[0] if event == "ok"]
     assert saved
     assert saved == done == sorted(set(saved))
     for step in done:
-        found = manifest.verify(tmp_path / manifest.folder_name(step))
-        tensors = load(found.path, 1, 3)["exchange"].tensors
+        loaded = manifest.verify(tmp_path / manifest.folder_name(step))
+        tensors = load(loaded.path, 1, 3)["exchange"].tensors
         assert tensors["random"].tensor.tolist() == [1, step]
 
 
@@ -573,29 +577,29 @@ def test_due_by_steps_waits_for_the_save_under_way(tmp_path, monkeypatch):
     go = threading.Event()
     real = checkpoint.write_files
     monkeypatch.setattr(checkpoint, "write_files", lambda *a: (go.wait(10), real(*a)))
-    saver = single(tmp_path, every_steps=2)
+    saver = single_rank_saver(tmp_path, every_steps=2)
     assert [saver.due(step) for step in (1, 2)] == [False, True]
-    saver.save(2, parts_of(0, 1, 2))
+    saver.save(2, make_states(0, 1, 2))
     assert [saver.due(step) for step in (3, 4, 5)] == [False, False, False]
     go.set()
-    saver.drain(alone)
+    saver.drain(reduce_single_rank)
     assert saver.due(7)  # overdue since step 4
-    saver.save(7, parts_of(0, 1, 7))
-    saver.drain(alone)
+    saver.save(7, make_states(0, 1, 7))
+    saver.drain(reduce_single_rank)
     assert not saver.due(7)
 
 
-@pytest.mark.parametrize(("given", "after_s"), [({}, 600.0), ({"every_steps": 50}, None)])
-def test_without_a_word_ten_minutes_are_the_most_to_lose(given, after_s, tmp_path):
+@pytest.mark.parametrize(("options", "after_s"), [({}, 600.0), ({"every_steps": 50}, None)])
+def test_the_default_checkpoint_interval_is_ten_minutes(options, after_s, tmp_path):
     now = [0.0]
-    config = CheckpointConfig(**given)
+    config = CheckpointConfig(**options)
     saver = Checkpointer(tmp_path, config, rank=0, size=1, attempt=1, clock=lambda: now[0])
     for now[0] in (599.0, 600.0, 1e6):
         saver.advance(saver.numbers())
         assert saver.due(1) == (after_s is not None and now[0] >= after_s)
 
 
-def test_due_by_seconds_is_rank_0s_clock_and_asks_once(tmp_path):
+def test_the_time_interval_uses_rank_0s_clock_and_fires_once(tmp_path):
     now = [0.0]
     savers = [
         Checkpointer(
@@ -616,7 +620,7 @@ def test_due_by_seconds_is_rank_0s_clock_and_asks_once(tmp_path):
     stale = np.max([saver.numbers() for saver in savers], axis=0).tolist()
     assert step_all() == [True, True]
     for rank, saver in enumerate(savers):
-        saver.save(1, parts_of(rank, 2, 1))
+        saver.save(1, make_states(rank, 2, 1))
     while any(saver.phase != "idle" for saver in savers):
         step_all()
     assert step_all(stale) == [False, False]
@@ -626,25 +630,27 @@ def test_due_by_seconds_is_rank_0s_clock_and_asks_once(tmp_path):
 @pytest.mark.parametrize(("stopped", "at_end", "due"), [
     (True, False, True), (False, True, True), (False, False, False),
 ])  # fmt: skip
-def test_what_a_run_saves_at_its_end(tmp_path, stopped, at_end, due):
-    saver = single(tmp_path, at_end=at_end)
-    saver.save(3, parts_of(0, 1, 3))
-    saver.drain(alone)
+def test_when_a_final_checkpoint_is_due(tmp_path, stopped, at_end, due):
+    saver = single_rank_saver(tmp_path, at_end=at_end)
+    saver.save(3, make_states(0, 1, 3))
+    saver.drain(reduce_single_rank)
     assert saver.due_at_end(5, stopped=stopped) == due
     assert not saver.due_at_end(3, stopped=stopped), "a step that is on disk is not saved twice"
     saver.require_last()
 
 
 @pytest.mark.parametrize("keep", [1, 2, 3])
-def test_the_last_save_takes_the_room_of_those_it_replaces(tmp_path, monkeypatch, keep):
+def test_the_final_checkpoint_frees_space_by_deleting_those_it_replaces(
+    tmp_path, monkeypatch, keep
+):
     write(tmp_path, 2, [1, 2, 3, 4], keep=keep)
-    room = max(keep - 1, 1)
+    n_kept = max(keep - 1, 1)
     real = checkpoint.write_files
 
-    def full_disk(taken, folder):
-        if len(manifest.checkpoints(tmp_path)) > room - (keep == 1):
+    def full_disk(used, folder):
+        if len(manifest.checkpoints(tmp_path)) > n_kept - (keep == 1):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        real(taken, folder)
+        real(used, folder)
 
     monkeypatch.setattr(checkpoint, "write_files", full_disk)
     ranks = Ranks(2)
@@ -654,48 +660,48 @@ def test_the_last_save_takes_the_room_of_those_it_replaces(tmp_path, monkeypatch
         saver = Checkpointer(tmp_path, config, rank=rank, size=2, attempt=2, saved_step=4)
         tries = 0
         while saver.due_at_end(5, stopped=False):
-            saver.save(5, parts_of(rank, 2, 5))
+            saver.save(5, make_states(rank, 2, 5))
             saver.drain(ranks.reduce_max(rank))
             tries += 1
         return tries, saver.saved_step
 
     saved = keep > 1
     assert ranks.run(rank_main) == [(2, 5 if saved else 4)] * 2
-    kept = [int(path.name.split("-")[1]) for path in manifest.checkpoints(tmp_path)]
-    assert kept == ([5, 4, 3, 2, 1][:keep] if saved else [4]), (
+    remaining = [int(path.name.split("-")[1]) for path in manifest.checkpoints(tmp_path)]
+    assert remaining == ([5, 4, 3, 2, 1][:keep] if saved else [4]), (
         "never fewer than the newest good one"
     )
 
 
-def test_a_save_that_still_waits_is_made_at_the_end(tmp_path):
-    saver = single(tmp_path, every_steps=2, at_end=False)
+def test_a_postponed_checkpoint_is_written_at_the_end(tmp_path):
+    saver = single_rank_saver(tmp_path, every_steps=2, at_end=False)
     assert saver.due(2)
-    saver.save(2, parts_of(0, 1, 2))
+    saver.save(2, make_states(0, 1, 2))
     assert not saver.due(4), "step 2 is under way"
-    saver.drain(alone)
+    saver.drain(reduce_single_rank)
     assert saver.due_at_end(4, stopped=False)
 
 
-def test_a_run_whose_last_save_failed_does_not_end_well(tmp_path, monkeypatch):
+def test_a_failed_final_checkpoint_is_an_error(tmp_path, monkeypatch):
     real = checkpoint.write_files
 
     def refuse(*arguments):
         raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
 
     monkeypatch.setattr(checkpoint, "write_files", refuse)
-    saver = single(tmp_path, at_end=False, on_error="continue")
-    saver.save(5, parts_of(0, 1, 5))
-    assert not saver.drain(alone).ok
+    saver = single_rank_saver(tmp_path, at_end=False, on_error="continue")
+    saver.save(5, make_states(0, 1, 5))
+    assert not saver.drain(reduce_single_rank).ok
     with pytest.raises(WriteError, match=r"step 5 .*quota exceeded. No checkpoint is on disk"):
         saver.require_last()
     assert saver.due_at_end(6, stopped=False), "once more, though at_end is off"
     monkeypatch.setattr(checkpoint, "write_files", real)
-    saver.save(6, parts_of(0, 1, 6))
-    assert saver.drain(alone).ok
+    saver.save(6, make_states(0, 1, 6))
+    assert saver.drain(reduce_single_rank).ok
     saver.require_last()
     monkeypatch.setattr(checkpoint, "write_files", refuse)
-    saver.save(7, parts_of(0, 1, 7))
-    saver.drain(alone)
+    saver.save(7, make_states(0, 1, 7))
+    saver.drain(reduce_single_rank)
     with pytest.raises(WriteError, match=r"step 7 .*step 6 is good on disk") as caught:
         saver.require_last()
     assert caught.value.exit_code == 73
@@ -707,25 +713,26 @@ def test_leftovers_of_dead_attempts_are_removed(tmp_path):
         (tmp_path / name).mkdir()
         (tmp_path / name / "state.json").write_text("{}")
     (tmp_path / "mine").mkdir()
-    assert len(manifest.clean(tmp_path)) == 3
+    manifest.clean(tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["mine", "step-00000001"]
 
 
 def test_a_replaced_checkpoint_counts_until_its_successor_is_there(tmp_path):
     write(tmp_path, 1, [4])
     (tmp_path / "step-00000004").rename(tmp_path / "step-00000004.old-2")
-    assert manifest.clean(tmp_path) == []
+    manifest.clean(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["step-00000004.old-2"]
     assert manifest.latest(tmp_path).step == 4
 
 
-def test_refused_checkpoints_neither_count_nor_go(tmp_path):
+def test_rejected_checkpoints_are_neither_counted_nor_pruned(tmp_path):
     write(tmp_path, 1, [1, 2, 3], keep=5)
     (tmp_path / "step-00000003" / "state.json").unlink()
-    found = manifest.latest(tmp_path)
+    loaded = manifest.latest(tmp_path)
     saver = Checkpointer(
         tmp_path, CheckpointConfig(keep=1), rank=0, size=1, attempt=2, saved_step=2,
-        refused=[refusal.name for refusal in found.refused],
+        refused=[refusal.name for refusal in loaded.refused],
     )  # fmt: skip
-    saver.save(4, parts_of(0, 1, 4))
-    assert saver.drain(alone).ok
+    saver.save(4, make_states(0, 1, 4))
+    assert saver.drain(reduce_single_rank).ok
     assert sorted(path.name for path in tmp_path.iterdir()) == ["step-00000003", "step-00000004"]

@@ -1,4 +1,4 @@
-"""Whoever waits says after 10 s for what, and does not wait for ever."""
+"""Every wait names its activity after 10 s, and has a timeout."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ WAITS = ("thread.join", "process.join", "communicate")
 
 
 @pytest.fixture
-def hurried(monkeypatch):
+def short_timeouts(monkeypatch):
     monkeypatch.setattr(io_timeout, "SAYS_AFTER_S", 0.05)
     monkeypatch.setattr(io_timeout, "LONGEST_S", 0.2)
 
 
-def endless(source: str) -> Iterator[tuple[int, str]]:
+def find_endless_waits(source: str) -> Iterator[tuple[int, str]]:
     """Lines that wait with no limit: for a program, for a thread, or asleep in a loop."""
     lines = source.splitlines()
 
@@ -53,27 +53,27 @@ def endless(source: str) -> Iterator[tuple[int, str]]:
         return "\n".join(lines[node.lineno - 1 : node.end_lineno])
 
     for part in ast.walk(ast.parse(source)):
-        if isinstance(part, ast.FunctionDef) and "sleep(" in (whole := text(part)):
-            timed = "monotonic()" in whole or "silent_s" in whole
+        if isinstance(part, ast.FunctionDef) and "sleep(" in (block := text(part)):
+            timed = "monotonic()" in block or "silent_s" in block
             for node in ast.walk(part):
                 if isinstance(node, ast.While) and "sleep(" in text(node) and not timed:
                     yield node.lineno, "sleeps in a loop that looks at no clock"
         if isinstance(part, ast.Call) and isinstance(part.func, ast.Attribute):
-            called, given = ast.unparse(part.func), {word.arg for word in part.keywords}
-            if called in PROGRAMS and "timeout" not in given:
+            called, keywords = ast.unparse(part.func), {word.arg for word in part.keywords}
+            if called in PROGRAMS and "timeout" not in keywords:
                 yield part.lineno, f"{called} without a timeout"
-            if called.endswith(WAITS) and not (part.args or given):
+            if called.endswith(WAITS) and not (part.args or keywords):
                 yield part.lineno, f"{called}() without a limit"
 
 
 def test_no_wait_of_the_package_is_endless():
-    found = [
-        f"{name}:{line}: {what}"
+    waits = [
+        f"{name}:{line}: {label}"
         for file in sorted(PACKAGE.rglob("*.py"))
         if (name := file.relative_to(PACKAGE).as_posix()) not in WATCHED
-        for line, what in endless(file.read_text())
+        for line, label in find_endless_waits(file.read_text())
     ]
-    assert not found, "\n".join(["", *found])
+    assert not waits, "\n".join(["", *waits])
 
 
 @pytest.mark.parametrize(
@@ -85,21 +85,21 @@ def test_no_wait_of_the_package_is_endless():
         "while not path.exists(): time.sleep(1)",
     ],
 )
-def test_an_endless_wait_is_seen(line):
-    assert list(endless(f"def f():\n    {line}\n"))
+def test_the_scanner_detects_an_endless_wait(line):
+    assert list(find_endless_waits(f"def f():\n    {line}\n"))
 
 
-def test_a_writer_whose_disk_hangs_says_so_and_ends(hurried, caplog):
+def test_a_writer_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
     hangs = threading.Event()
     with Writer(lambda: None) as writer:
         writer.ask(hangs.wait)
-        with pytest.raises(WriteError, match=r"^writing the record.*the file system does not ans"):
+        with pytest.raises(WriteError, match=r"^writing the metrics.*the file system does not ans"):
             writer.wait()
         hangs.set()
-    assert caplog.messages == ["still writing the record, the status and the like"]
+    assert caplog.messages == ["still writing the metrics and status files"]
 
 
-def test_a_save_whose_disk_hangs_says_so_and_ends(hurried, caplog):
+def test_a_checkpoint_on_a_hanging_disk_warns_and_times_out(short_timeouts, caplog):
     hangs, jobs = threading.Event(), Jobs(0)
     jobs.begin("writing the checkpoint of step 20", hangs.wait)
     with pytest.raises(WriteError, match="^writing the checkpoint of step 20: not done after"):
@@ -109,7 +109,7 @@ def test_a_save_whose_disk_hangs_says_so_and_ends(hurried, caplog):
     assert caplog.messages == ["still writing the checkpoint of step 20"]
 
 
-def test_a_start_whose_data_come_slowly_says_so(hurried, caplog):
+def test_slow_data_loading_at_startup_is_reported(short_timeouts, caplog):
     def load(node, seed):
         time.sleep(0.2)
         return SimpleNamespace(train=[1], test=[], spec=SimpleNamespace(task="own"))
@@ -121,7 +121,7 @@ def test_a_start_whose_data_come_slowly_says_so(hurried, caplog):
 
 
 def test_strangers_at_the_port_keep_no_node_from_being_watched(monkeypatch):
-    """They connect first and say nothing, or something else."""
+    """Unrelated clients connect first, and send nothing or garbage."""
     monkeypatch.setattr(node_heartbeat, "_SAYS_SO_WITHIN_S", 0.05)
     strangers = []
     real = socket.create_server
@@ -136,5 +136,5 @@ def test_strangers_at_the_port_keep_no_node_from_being_watched(monkeypatch):
     monkeypatch.setattr(socket, "create_server", create)
     watches = run_threads(2, lambda comm: NodeWatch(comm, print, host="127.0.0.1"), node_of=[0, 1])
     assert [(watch.note, len(watch._peers)) for watch in watches] == [("", 1), ("", 1)]
-    for one in [*watches, *strangers]:
-        one.close()
+    for connection in [*watches, *strangers]:
+        connection.close()

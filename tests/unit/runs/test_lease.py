@@ -1,4 +1,4 @@
-"""Claims on a run folder: one holder at a time, also among processes, hosts and requeued jobs."""
+"""The run folder's lease has one owner at a time, across processes, hosts and requeued jobs."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def contender(run: Path) -> subprocess.Popen:
 
 
 @pytest.fixture
-def elsewhere(monkeypatch):
+def other_host(monkeypatch):
     """From here on this process is on another host."""
 
     def move(host: str = "node2") -> None:
@@ -59,12 +59,12 @@ def elsewhere(monkeypatch):
 
 
 @pytest.fixture
-def said():
+def messages():
     return []
 
 
-def in_job(job: str, **more: str) -> dict[str, str]:
-    return {"SLURM_JOB_ID": job, **more}
+def in_job(job: str, **extra: str) -> dict[str, str]:
+    return {"SLURM_JOB_ID": job, **extra}
 
 
 def test_of_many_processes_one_gets_the_folder(tmp_path):
@@ -83,59 +83,61 @@ def test_of_many_processes_one_gets_the_folder(tmp_path):
             child.communicate()
 
 
-def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, said):
+def test_a_dead_process_of_this_host_is_known_at_once(tmp_path, messages):
     child = contender(tmp_path)
     child.stdin.write("go\n")
     assert child.stdout.readline() == "took 1\n"
     with pytest.raises(FolderTaken, match=rf"still running \(process {child.pid} .*hpctrain stop"):
-        take(tmp_path, said.append)
+        take(tmp_path, messages.append)
     child.send_signal(signal.SIGKILL)
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # dead, and not yet waited for
     began_s = time.monotonic()
-    mine = take(tmp_path, said.append)
+    first_lease = take(tmp_path, messages.append)
     assert time.monotonic() - began_s < 5, "the pace of real runs listens for a minute"
-    assert (mine.number, said) == (2, [])
-    mine.release()
+    assert (first_lease.number, messages) == (2, [])
+    first_lease.release()
     child.communicate()
 
 
-def test_release_lets_the_next_one_in(tmp_path, said):
+def test_release_lets_the_next_one_in(tmp_path, messages):
     for number in (1, 2, 3):
-        mine = take(tmp_path, said.append)
-        mine.hold()
-        assert mine.number == newest(tmp_path) == number
-        mine.release()
-    assert said == []
+        first_lease = take(tmp_path, messages.append)
+        first_lease.hold()
+        assert first_lease.number == newest(tmp_path) == number
+        first_lease.release()
+    assert messages == []
 
 
-def test_a_copy_of_a_claimed_folder_is_free_and_a_moved_one_is_not(tmp_path, said):
+def test_a_copy_of_a_locked_folder_is_free_and_a_moved_one_is_not(tmp_path, messages):
     run, copy, moved = (tmp_path / name for name in ("run", "copy", "moved"))
-    first = take(run, said.append, pace=QUICK)
+    first = take(run, messages.append, pace=QUICK)
     shutil.copytree(run, copy)
-    second = take(copy, said.append, pace=QUICK)
+    second = take(copy, messages.append, pace=QUICK)
     first.hold()
     second.release()
     run.rename(moved)
     with pytest.raises(FolderTaken):
-        take(moved, said.append, pace=QUICK)
+        take(moved, messages.append, pace=QUICK)
 
 
-def test_a_living_job_of_another_host_is_heard_and_named(tmp_path, said, elsewhere):
-    first = take(tmp_path, said.append, pace=QUICK, environment=in_job("12"))
-    elsewhere()
+def test_a_running_job_on_another_host_is_detected_and_named(tmp_path, messages, other_host):
+    first = take(tmp_path, messages.append, pace=QUICK, environment=in_job("12"))
+    other_host()
     with pytest.raises(FolderTaken, match=r"still running \(process \d+ on .*, job 12\)"):
-        take(tmp_path, said.append, pace=replace(QUICK, silent_s=60.0))
-    assert len(said) == 1, "one sentence while it listens"
+        take(tmp_path, messages.append, pace=replace(QUICK, silent_s=60.0))
+    assert len(messages) == 1, "one sentence while it listens"
     first.hold()
     first.release()
 
 
-def test_a_silent_job_of_another_host_is_replaced_with_one_sentence(tmp_path, said, elsewhere):
-    first = take(tmp_path, said.append, pace=replace(QUICK, beat_s=1000.0))
-    elsewhere()
-    second = take(tmp_path, said.append, pace=QUICK)
+def test_a_silent_job_of_another_host_is_replaced_with_one_sentence(tmp_path, messages, other_host):
+    first = take(tmp_path, messages.append, pace=replace(QUICK, beat_s=1000.0))
+    other_host()
+    second = take(tmp_path, messages.append, pace=QUICK)
     assert second.number == 2
-    assert [text for text in said if "gave no sign of life for 1 s; this job takes over" in text]
+    assert [
+        text for text in messages if "gave no sign of life for 1 s; this job takes over" in text
+    ]
     with pytest.raises(ClaimLost, match=r"process \d+ on node2 has taken this run over") as caught:
         first.hold()
     assert caught.value.exit_code == 73
@@ -144,45 +146,45 @@ def test_a_silent_job_of_another_host_is_replaced_with_one_sentence(tmp_path, sa
     second.release()
 
 
-def test_a_stop_counts_also_where_the_other_job_is_silent(tmp_path, elsewhere):
+def test_a_stop_counts_also_where_the_other_job_is_silent(tmp_path, other_host):
     first = take(tmp_path, print, pace=replace(QUICK, beat_s=1000.0))
-    elsewhere()
+    other_host()
     with pytest.raises(UsageError, match="was asked to stop while this job waited"):
         take(tmp_path, lambda text: (tmp_path / "STOP").touch(), pace=QUICK)
     first.release()
 
 
-def test_a_batch_job_waits_for_a_living_one_to_end(tmp_path, said, elsewhere):
-    first = take(tmp_path, said.append, pace=QUICK, environment=in_job("12"))
-    elsewhere()
+def test_a_batch_job_waits_for_a_living_one_to_end(tmp_path, messages, other_host):
+    first = take(tmp_path, messages.append, pace=QUICK, environment=in_job("12"))
+    other_host()
     patient = replace(QUICK, patience_s=60.0, silent_s=60.0)
-    ending = threading.Thread(target=lambda: (wait_for(lambda: said), first.release()))
+    ending = threading.Thread(target=lambda: (wait_for(lambda: messages), first.release()))
     ending.start()
-    second = take(tmp_path, said.append, pace=patient, environment=in_job("13"))
+    second = take(tmp_path, messages.append, pace=patient, environment=in_job("13"))
     ending.join()
     assert second.number == 2
     with pytest.raises(FolderTaken, match="job 13"):
-        take(tmp_path, said.append, pace=QUICK, environment=in_job("14"))
+        take(tmp_path, messages.append, pace=QUICK, environment=in_job("14"))
     second.release()
 
 
-def test_a_job_that_waits_for_a_run_ends_when_a_person_stops_that(tmp_path, said, elsewhere):
-    first = take(tmp_path, said.append, pace=QUICK, environment=in_job("12"))
-    elsewhere()
+def test_a_job_that_waits_for_a_run_ends_when_a_person_stops_that(tmp_path, messages, other_host):
+    first = take(tmp_path, messages.append, pace=QUICK, environment=in_job("12"))
+    other_host()
     patient = replace(QUICK, patience_s=60.0, silent_s=60.0)
 
     def stop() -> None:
-        wait_for(lambda: said)
+        wait_for(lambda: messages)
         (tmp_path / "STOP").touch()
         first.release()
 
     person = threading.Thread(target=stop)
     person.start()
     with pytest.raises(UsageError, match="was asked to stop while this job waited"):
-        take(tmp_path, said.append, pace=patient, environment=in_job("13"))
+        take(tmp_path, messages.append, pace=patient, environment=in_job("13"))
     person.join()
     assert (tmp_path / "STOP").exists(), "the first job's script looks for it"
-    take(tmp_path, said.append, pace=QUICK, environment=in_job("14")).release()
+    take(tmp_path, messages.append, pace=QUICK, environment=in_job("14")).release()
 
 
 def wait_for(condition, limit_s: float = 30) -> None:
@@ -203,39 +205,43 @@ def wait_for(condition, limit_s: float = 30) -> None:
         ({}, {}, False),
     ],
 )
-def test_who_takes_over_at_once_on_another_host(tmp_path, said, elsewhere, before, after, at_once):
-    first = take(tmp_path, said.append, pace=QUICK, environment=before)
-    elsewhere()
+def test_which_jobs_take_over_at_once_on_another_host(
+    tmp_path, messages, other_host, before, after, at_once
+):
+    first = take(tmp_path, messages.append, pace=QUICK, environment=before)
+    other_host()
     if at_once:
-        second = take(tmp_path, said.append, pace=replace(QUICK, silent_s=60), environment=after)
+        second = take(
+            tmp_path, messages.append, pace=replace(QUICK, silent_s=60), environment=after
+        )
         with pytest.raises(ClaimLost):
             first.hold()
         second.hold()
         second.release()
-        assert said == []
+        assert messages == []
     else:
         with pytest.raises(FolderTaken):
-            take(tmp_path, said.append, pace=QUICK, environment=after)
+            take(tmp_path, messages.append, pace=QUICK, environment=after)
         first.hold()
     first.release()
 
 
-def test_the_owner_itself_notices_without_writing(tmp_path, said, elsewhere):
-    first = take(tmp_path, said.append, pace=QUICK, environment=in_job("12"))
-    elsewhere()
-    second = take(tmp_path, said.append, environment=in_job("12", SLURM_RESTART_COUNT="1"))
+def test_the_owner_itself_notices_without_writing(tmp_path, messages, other_host):
+    first = take(tmp_path, messages.append, pace=QUICK, environment=in_job("12"))
+    other_host()
+    second = take(tmp_path, messages.append, environment=in_job("12", SLURM_RESTART_COUNT="1"))
     wait_for(lambda: not first._thread.is_alive())
     second.release()
 
 
-def test_contenders_who_end_the_same_claim_do_not_both_win(tmp_path, said, elsewhere):
-    take(tmp_path, said.append, pace=replace(QUICK, beat_s=1000.0))
-    elsewhere()
+def test_contenders_that_revoke_the_same_lease_do_not_both_win(tmp_path, messages, other_host):
+    take(tmp_path, messages.append, pace=replace(QUICK, beat_s=1000.0))
+    other_host()
     won, refused = [], []
 
     def contend():
         try:
-            won.append(take(tmp_path, said.append, pace=QUICK))
+            won.append(take(tmp_path, messages.append, pace=QUICK))
         except FolderTaken:
             refused.append(1)
 
@@ -249,65 +255,65 @@ def test_contenders_who_end_the_same_claim_do_not_both_win(tmp_path, said, elsew
     won[0].release()
 
 
-def test_an_old_view_of_the_folder_does_no_harm(tmp_path, said, monkeypatch):
-    """A node that sees no claims tries number 1 again, and is told by the server."""
-    take(tmp_path, said.append).release()
-    held = take(tmp_path, said.append)
+def test_an_old_view_of_the_folder_does_no_harm(tmp_path, messages, monkeypatch):
+    """A node that sees no leases tries number 1 again, and the server rejects that."""
+    take(tmp_path, messages.append).release()
+    first_lease = take(tmp_path, messages.append)
     monkeypatch.setattr(lease, "newest", lambda run: 0)
     with pytest.raises(FolderTaken):
-        take(tmp_path, said.append)
-    held.release()
-    assert take(tmp_path, said.append).number == 3
+        take(tmp_path, messages.append)
+    first_lease.release()
+    assert take(tmp_path, messages.append).number == 3
 
 
-def test_an_owner_file_that_a_power_cut_emptied(tmp_path, said):
-    take(tmp_path, said.append, pace=replace(QUICK, beat_s=1000.0))
+def test_an_owner_file_that_a_power_cut_emptied(tmp_path, messages):
+    take(tmp_path, messages.append, pace=replace(QUICK, beat_s=1000.0))
     (tmp_path / CLAIMS / "00000001" / "owner.json").write_text("")
-    second = take(tmp_path, said.append, pace=QUICK)
+    second = take(tmp_path, messages.append, pace=QUICK)
     assert second.number == 2
-    assert "an unknown host" in said[-1]
+    assert "an unknown host" in messages[-1]
     second.release()
 
 
-@pytest.mark.parametrize("taken", [["owner.json"], ["owner.json", "ended.json"]])
-def test_a_claim_that_a_purge_of_old_files_went_through_is_over(tmp_path, said, elsewhere, taken):
-    take(tmp_path, said.append, pace=replace(QUICK, beat_s=1000.0))
-    elsewhere()
-    take(tmp_path, said.append, pace=QUICK).release()
-    said.clear()
+@pytest.mark.parametrize("purged", [["owner.json"], ["owner.json", "ended.json"]])
+def test_a_lease_whose_files_were_purged_has_ended(tmp_path, messages, other_host, purged):
+    take(tmp_path, messages.append, pace=replace(QUICK, beat_s=1000.0))
+    other_host()
+    take(tmp_path, messages.append, pace=QUICK).release()
+    messages.clear()
     for claim in (tmp_path / CLAIMS).iterdir():
-        for name in taken:
+        for name in purged:
             (claim / name).unlink(missing_ok=True)
     began_s = time.monotonic()
-    third = take(tmp_path, said.append)
+    third = take(tmp_path, messages.append)
     assert third.number == 3
     assert time.monotonic() - began_s < 5
-    assert [text.partition("its ")[2][:18] for text in said] == ["owner.json is gone"]
+    assert [text.partition("its ")[2][:18] for text in messages] == ["owner.json is gone"]
     third.release()
 
 
-def test_a_living_job_without_its_owner_file_keeps_the_folder(tmp_path, said):
-    first = take(tmp_path, said.append, pace=QUICK)
+def test_a_living_job_without_its_owner_file_keeps_the_folder(tmp_path, messages):
+    first = take(tmp_path, messages.append, pace=QUICK)
     (tmp_path / CLAIMS / "00000001" / "owner.json").unlink()
     with pytest.raises(FolderTaken, match="still running .a process on an unknown host"):
-        take(tmp_path, said.append, pace=replace(QUICK, silent_s=60.0))
+        take(tmp_path, messages.append, pace=replace(QUICK, silent_s=60.0))
     first.hold()
     first.release()
 
 
-def test_a_claim_that_is_there_and_not_shown_is_waited_for_in_vain(tmp_path, said, monkeypatch):
+def test_waiting_for_an_invisible_lease_times_out(tmp_path, messages, monkeypatch):
     monkeypatch.setattr(lease, "SAYS_AFTER_S", 0.1)
     monkeypatch.setattr(lease, "_create", lambda run, number, me: False)
     with pytest.raises(OSError, match="00000001"):
-        take(tmp_path, said.append, pace=QUICK)
-    assert said == [
-        f"{tmp_path}: waiting to see a claim that the file system has and does not show"
+        take(tmp_path, messages.append, pace=QUICK)
+    assert messages == [
+        f"{tmp_path}: waiting for an existing lease that the file system has and does not show"
     ]
 
 
-def test_a_folder_that_is_removed_during_a_run_is_named_as_such(tmp_path, said):
+def test_a_folder_that_is_removed_during_a_run_is_named_as_such(tmp_path, messages):
     run = tmp_path / "run"
-    first = take(run, said.append, pace=QUICK)
+    first = take(run, messages.append, pace=QUICK)
     run.rename(tmp_path / "elsewhere")
     wait_for(lambda: not first._thread.is_alive())
     with pytest.raises(ClaimLost, match="was removed or moved while this job wrote it"):
@@ -320,7 +326,7 @@ def test_a_process_whose_start_is_unknown_is_not_taken_for_dead():
     assert replace(me, machine="").alive() is None
 
 
-def test_owners_are_written_whole(tmp_path):
+def test_owners_round_trip_through_json(tmp_path):
     me = Holder.this(in_job("12", SLURM_RESTART_COUNT="3"))
     (tmp_path / "owner.json").write_text(me.to_json())
     assert Holder.read(tmp_path / "owner.json") == me

@@ -81,7 +81,7 @@ def test_resume_cuts_later_lines_and_each_step_stands_once(tmp_path):
     with path.open("a") as file:
         file.write('{"kind": "step", "step": 8, "lo')  # killed in the middle of a line
     with Recorder(path, attempt=2, step=5) as recorder:
-        assert recorder.cut_lines == 4
+        assert json.loads(path.read_text().splitlines()[-1])["step"] == 5
         for step in range(6, 10):
             recorder.write("step", step)
     assert list(tmp_path.iterdir()) == [path]
@@ -90,7 +90,7 @@ def test_resume_cuts_later_lines_and_each_step_stands_once(tmp_path):
     assert [line["attempt"] for line in lines] == [1] * 5 + [2] * 4
 
 
-def test_a_fresh_start_in_an_old_folder_starts_an_empty_record(tmp_path):
+def test_a_fresh_start_in_an_old_folder_empties_the_metrics_file(tmp_path):
     path = tmp_path / "m.jsonl"
     with Recorder(path) as recorder:
         recorder.write("step", 1)
@@ -153,7 +153,7 @@ def test_lines_that_stay_unwritten_do_not_hide_why_a_run_ended(tmp_path, full_di
 
 
 @pytest.mark.parametrize("how", ["removed", "moved", "replaced"])
-def test_a_record_that_goes_while_it_is_written_is_not_lost(tmp_path, caplog, how):
+def test_a_metrics_file_deleted_during_the_run_is_restored(tmp_path, caplog, how):
     path = tmp_path / "m.jsonl"
     with Recorder(path) as recorder:
         recorder.write("step", 1)
@@ -171,7 +171,7 @@ def test_a_record_that_goes_while_it_is_written_is_not_lost(tmp_path, caplog, ho
     assert {"moved": "removed"}.get(how, how) in warning.getMessage()
 
 
-def test_a_record_that_cannot_be_opened_says_why(tmp_path):
+def test_a_metrics_file_that_cannot_be_opened_reports_the_reason(tmp_path):
     with pytest.raises(WriteError, match=r"absent/m.jsonl: No such file.*--out"):
         Recorder(tmp_path / "absent" / "m.jsonl")
 
@@ -195,7 +195,7 @@ def test_tensorboard_shows_of_each_step_the_last_attempt(tmp_path):
     assert (point.step, point.value) == (3, 0.25)
 
 
-def test_a_run_goes_on_where_tensorboard_finds_no_room(tmp_path, caplog):
+def test_training_continues_if_tensorboard_hits_a_full_disk(tmp_path, caplog):
     records = pytest.importorskip("tensorboard.summary.writer.record_writer")
     threads = threading.active_count()
     with TensorBoard(tmp_path) as board, Recorder(tmp_path / "m.jsonl") as recorder:
@@ -219,7 +219,8 @@ def test_environment_of_a_run(tmp_path, monkeypatch):
     monkeypatch.setenv("APPTAINER_CONTAINER", "/images/hpctrain.sif")
     monkeypatch.setenv("SECRET_TOKEN", "hunter2")
     topology = Topology.from_labels(["a", "a", "b"])
-    facts = environment.collect(topology, {"mpi": "Open MPI 5.0"}, ["hpctrain", "x.toml"], tmp_path)
+    monkeypatch.chdir(tmp_path)
+    facts = environment.collect(topology, {"mpi": "Open MPI 5.0"})
     text = json.dumps(facts)
     assert "hunter2" not in text
     assert facts["versions"]["torch"]
@@ -283,7 +284,7 @@ def test_other_ranks_are_silent(tmp_path, capsys):
     assert "only in the file" in (tmp_path / "rank-00003.log").read_text()
 
 
-def test_record_needs_no_torch():
+def test_metrics_file_needs_no_torch():
     code = (
         "import sys; from hpctrain.trainer import stop; "
         "from hpctrain.runs import folder, report, environment, progress, console, logs; "

@@ -1,4 +1,4 @@
-"""The claimed run folder of a start: which one, what is removed, what the next start finds."""
+"""Opening a run: which folder is locked, what is cleaned up, and what the next launch finds."""
 
 from __future__ import annotations
 
@@ -57,9 +57,9 @@ def test_a_folder_is_free_again_after_a_run(tmp_path):
 
 @pytest.mark.parametrize("out", ["a", "."])
 def test_a_start_that_fails_before_its_run_leaves_nothing(tmp_path, monkeypatch, out):
-    here = tmp_path / "here"
-    here.mkdir()
-    monkeypatch.chdir(here)
+    cwd = tmp_path / "here"
+    cwd.mkdir()
+    monkeypatch.chdir(cwd)
 
     def rank_main(comm):
         with claimed("x", Path(out), "never", comm):
@@ -67,14 +67,14 @@ def test_a_start_that_fails_before_its_run_leaves_nothing(tmp_path, monkeypatch,
 
     with pytest.raises(WriteError, match="planted"):
         on_ranks(1, rank_main)
-    assert list(tmp_path.rglob("*")) == [here]
+    assert list(tmp_path.rglob("*")) == [cwd]
 
 
 def test_an_old_request_to_stop_does_not_stop_the_next_start(tmp_path):
     make_run(tmp_path / "a", "failed", checkpoint=False).stop_file.touch()
-    found: list[bool] = []
-    start(tmp_path / "a", inside=lambda run: found.append(run.folder.stop_file.exists()))
-    assert found == [False]
+    stop_files: list[bool] = []
+    start(tmp_path / "a", inside=lambda run: stop_files.append(run.folder.stop_file.exists()))
+    assert stop_files == [False]
 
 
 def test_auto_passes_over_a_run_that_a_living_job_has(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""What is shown to whom: the table of decisions, plain lines, bar, summary, alphabet."""
+"""The progress display: choice of mode, plain lines, bar, final summary and encoding."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ LINE = {
         ("none", TERMINAL, {"TERM": "xterm"}, "none"),
     ],
 )
-def test_what_is_shown(mode, terminal, variables, expected):
+def test_choice_of_display(mode, terminal, variables, expected):
     assert choose_display(mode, terminal, variables) == expected
 
 
@@ -57,7 +57,7 @@ PTS, FILE, PIPE = "/dev/pts/0", "/home/me/out.log", "pipe:[1]"
 
 
 @pytest.mark.parametrize(
-    ("case", "launched", "own", "launcher", "shown"),
+    ("case", "launched", "stream_path", "launcher", "shown"),
     [
         ("typed without launcher", False, (PTS, PTS), None, True),
         ("stdout redirected", False, (FILE, PTS), None, False),
@@ -72,8 +72,8 @@ PTS, FILE, PIPE = "/dev/pts/0", "/home/me/out.log", "pipe:[1]"
         ("labelled", True, ("/dev/pts/9", PIPE), ("prterun", PTS, PTS, "--tag-output"), False),
     ],
 )
-def test_terminal_behind_the_launcher(tmp_path, case, launched, own, launcher, shown):
-    fake_process(tmp_path, "self", 50, "python", *own)
+def test_terminal_behind_the_launcher(tmp_path, case, launched, stream_path, launcher, shown):
+    fake_process(tmp_path, "self", 50, "python", *stream_path)
     fake_process(tmp_path, "50", 40, "hydra_pmi_proxy", PIPE, PIPE)
     if launcher:
         name, out, err, *arguments = launcher
@@ -116,7 +116,7 @@ def test_a_real_terminal_is_found_with_its_size(tmp_path):
         ({"LC_ALL": "en_US.ISO-8859-1"}, False),
     ],
 )
-def test_alphabet(variables, utf8):
+def test_utf8_locale_detection(variables, utf8):
     assert console.speaks_utf8(variables) == utf8
 
 
@@ -225,7 +225,7 @@ def test_plain_lines_do_not_repeat_the_numbers_of_an_earlier_step():
     assert second.startswith("step 7/10 eta ")
 
 
-def test_replicas_have_a_row_of_their_own():
+def test_replicas_have_a_separate_summary_row():
     spread = {
         "replica_accuracy_min": 0.7,
         "replica_accuracy_mean": 0.8,
@@ -238,7 +238,7 @@ def test_replicas_have_a_row_of_their_own():
     assert not any("replica_" in name for name in rows)
 
 
-def test_texts():
+def test_formatting_of_steps_batches_and_events():
     assert step_text(3, None, {}, None) == "step 3"
     assert batch_equation(1024, 8) == "batch_global 1,024 = 8 ranks x 128"
     assert batch_equation(10, 3) == "batch_global 10 = 3 ranks x 3 + 1"

@@ -18,10 +18,10 @@ def test_lines_come_as_readlines_gives_them_last_first(tmp_path, monkeypatch, bl
     monkeypatch.setattr(reverse_reader, "_BLOCK_BYTES", block_bytes)
     path = tmp_path / "lines"
     path.write_bytes(content)
-    found = list(newest_first(path))
-    assert [line for _, line in found] == io.BytesIO(content).readlines()[::-1]
-    assert all(content[start:].startswith(line) for start, line in found)
-    assert [start for start, _ in found] == sorted((start for start, _ in found), reverse=True)
+    lines = list(newest_first(path))
+    assert [line for _, line in lines] == io.BytesIO(content).readlines()[::-1]
+    assert all(content[start:].startswith(line) for start, line in lines)
+    assert [start for start, _ in lines] == sorted((start for start, _ in lines), reverse=True)
 
 
 @pytest.mark.parametrize("block_bytes", [1, 3, 8, 1000])

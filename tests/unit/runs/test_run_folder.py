@@ -1,4 +1,4 @@
-"""The run folder: choice, status, and what status, stop and logs say about it."""
+"""The run folder: its selection, status.json, and the output of status, stop and logs."""
 
 from __future__ import annotations
 
@@ -66,16 +66,16 @@ def test_default_takes_the_next_free_number(base):
 
 
 def test_simultaneous_starts_get_different_folders(base):
-    found = []
+    folders = []
     threads = [
-        threading.Thread(target=lambda: found.append(choose("x", None, "never").folder.path))
+        threading.Thread(target=lambda: folders.append(choose("x", None, "never").folder.path))
         for _ in range(16)
     ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert len(set(found)) == 16
+    assert len(set(folders)) == 16
 
 
 def test_out_never(base, tmp_path):
@@ -88,7 +88,7 @@ def test_out_never(base, tmp_path):
         other.mkdir(exist_ok=True) if other.name == "notes" else other.touch()
     for resume in ("never", "auto"):
         for other in (tmp_path / "notes", tmp_path / "notes" / "file"):
-            with pytest.raises(UsageError, match="is no run folder"):
+            with pytest.raises(UsageError, match="is not a run folder"):
                 choose("x", other, resume)
 
 
@@ -126,7 +126,7 @@ def test_a_start_killed_at_once_does_not_block_its_successor(tmp_path):
 
 
 def test_checkpoints_alone_are_a_run(tmp_path):
-    """What a backup keeps, or the last save into a folder that was removed."""
+    """Only checkpoints remain of a backup, or of a folder removed during the last write."""
     run = make_run(tmp_path / "a")
     for path in run.path.iterdir():
         if path.is_file():
@@ -140,7 +140,7 @@ def test_checkpoints_alone_are_a_run(tmp_path):
 
 
 @pytest.mark.parametrize("state", ["complete", "stopped"])
-def test_a_run_whose_checkpoints_are_gone_is_not_begun_anew_over_its_record(tmp_path, state):
+def test_a_run_whose_checkpoints_are_gone_is_not_restarted_over_its_metrics(tmp_path, state):
     run = make_run(tmp_path / "a", state, checkpoint=False)
     with pytest.raises(UsageError, match="the checkpoints of this run are gone"):
         choose("x", run.path, "auto")
@@ -156,7 +156,7 @@ def test_a_start_that_was_killed_before_its_first_file_can_be_made_again(tmp_pat
     (tmp_path / "a" / "logs").mkdir()
     assert choose("x", tmp_path / "a", "auto").note.startswith("new run")
     (tmp_path / "b" / "logs").mkdir(parents=True)
-    with pytest.raises(UsageError, match="is no run folder"):
+    with pytest.raises(UsageError, match="is not a run folder"):
         choose("x", tmp_path / "b", "auto")
 
 
@@ -176,7 +176,7 @@ def test_auto_takes_the_newest_unfinished(base):
 
 
 def test_a_killed_run_is_continued_and_a_living_one_is_not(base):
-    """By status.json alone, as a release without claims wrote it."""
+    """By status.json alone, as a release without leases wrote it."""
     run = make_run(base / "x-001", "running")
     as_of(run, pid=dead_pid(), format=None)
     assert choose("x", None, "auto").folder.path == run.path
@@ -225,7 +225,7 @@ def test_a_folder_without_permission(tmp_path):
     tmp_path.chmod(0o700)
 
 
-def test_begin_writes_and_keeps_what_differed(tmp_path):
+def test_a_new_attempt_backs_up_files_that_differ(tmp_path):
     run = RunFolder(tmp_path / "a")
     run.begin("seed = 1\n", {"ranks": 2})
     again = RunFolder(tmp_path / "a", 2)
@@ -241,7 +241,7 @@ def test_begin_writes_and_keeps_what_differed(tmp_path):
     assert run.log(12).name == "rank-00012.log"
 
 
-def test_status_is_replaced_in_one_step_and_says_how_it_ended(tmp_path, monkeypatch):
+def test_status_is_replaced_atomically_and_holds_the_final_state(tmp_path, monkeypatch):
     monkeypatch.setenv("PBS_JOBID", "12.pbs")
     run = RunFolder(tmp_path / "a")
     run.begin("", {})
@@ -287,8 +287,8 @@ def test_a_status_of_a_newer_hpctrain_stops_the_start(tmp_path):
     assert sorted(path.name for path in run.path.rglob("*")) == before
 
 
-def test_a_folder_with_nothing_but_a_claim_is_new(tmp_path):
-    """Killed right after it claimed the folder, a start leaves no run."""
+def test_a_folder_with_nothing_but_a_lease_is_new(tmp_path):
+    """A launch that is killed right after locking the folder leaves no run."""
     (tmp_path / "a" / "claims" / "00000001").mkdir(parents=True)
     assert not choose("x", tmp_path / "a", "never").resumes
 
@@ -316,32 +316,34 @@ def test_status_text(tmp_path):
     assert "training    loss 0.25 (step 100)" in text
     assert "evaluation  loss 0.3, accuracy 97.50 % (step 100)" in text
     assert "checkpoint  step-00000100 (" in text
-    assert "exit code   75: stopped early, and saved" in text
+    assert "exit code   75: stopped early with a checkpoint" in text
 
 
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("line", "expected"),
     [
         ("2026-12-23 05:29:15,129 INFO    stopped by the deadline", "stopped by the deadline"),
         ("hpctrain.errors.NonFinite: a gradient is inf", "NonFinite: a gradient is inf"),
     ],
 )
-def test_status_says_why_a_run_ended(line, told, tmp_path):
+def test_status_explains_why_a_run_ended(line, expected, tmp_path):
     run = make_run(tmp_path / "a")
     log_path(run.path, 0).parent.mkdir(exist_ok=True)
     log_path(run.path, 0).write_text(f"Traceback\n{line}\n")
-    assert f"\nlog         {told}" in status_text.status(run.path)
+    assert f"\nlog         {expected}" in status_text.status(run.path)
 
 
-def test_status_of_a_script_has_its_own_numbers(tmp_path):
-    """Also of one that was killed a moment after it had told them."""
+def test_status_of_a_custom_loop_shows_its_metrics(tmp_path):
+    """This also holds for a script that was killed right after logging them."""
     run = RunFolder(tmp_path / "a", 1)
     run.begin(None, {"script": "train"})
     as_of(run, pid=dead_pid(), step=3, samples=0)
-    own = {"metrics": {"f1": 0.5, "auc": math.nan}, "samples": 400, "epoch": 1.5}
+    custom = {"metrics": {"f1": 0.5, "auc": math.nan}, "samples": 400, "epoch": 1.5}
     sent = {"bytes_sent_intra": 1e6, "bytes_sent_inter": 5e4, "bytes_source": "formula"}
     with Recorder(run.metrics) as recorder:
-        recorder.write("step", 30, loss=math.nan, step_s=0.02, samples_per_s=2000.4, **own, **sent)
+        recorder.write(
+            "step", 30, loss=math.nan, step_s=0.02, samples_per_s=2000.4, **custom, **sent
+        )
     text = status_text.status(run.path)
     assert "step         30, epoch 1.50, 400 samples (0 s ago)" in text
     assert "loss nan, f1 0.5, auc nan, 20 ms a step, 2,000 samples/s (step 30)" in text
@@ -357,10 +359,10 @@ def test_status_of_killed_and_of_distant_runs(tmp_path):
     run = make_run(tmp_path / "a", "running")
     as_of(run, pid=dead_pid())
     text = status_text.status(run.path)
-    assert "killed without a word" in text
+    assert "killed without notice" in text
     assert f"--out {run.path} --resume auto" in text
     as_of(run, host="another-host")
-    assert "running when last heard of" in status_text.status(run.path)
+    assert "running at its last update" in status_text.status(run.path)
 
 
 def test_a_start_is_seen_and_can_be_stopped_before_its_first_step(tmp_path):
@@ -398,7 +400,7 @@ def test_unknown_runs_name_those_nearby(tmp_path):
     for action in (status_text.status, status_text.stop, status_text.logs):
         with pytest.raises(UsageError, match=r"x-01: does not exist; runs nearby: .*x-00"):
             action(tmp_path / "runs" / "x-01")
-    with pytest.raises(UsageError, match=r"is no run folder.*x-002"):
+    with pytest.raises(UsageError, match=r"is not a run folder.*x-002"):
         status_text.status(tmp_path / "runs")
 
 

@@ -26,8 +26,8 @@ def train(tmp_path, monkeypatch):
 
     def run(steps, **options):
         loaded = load(None, [*LEADERS, f"train.steps={steps}", "record.progress=none"])
-        given = Options(out=tmp_path, resume="auto", **options)
-        run_threads(2, lambda comm: run_on(World(comm), loaded, given), only_waits=True)
+        start_options = Options(out=tmp_path, resume="auto", **options)
+        run_threads(2, lambda comm: run_on(World(comm), loaded, start_options), only_waits=True)
         return summaries[-1]
 
     return run
@@ -44,12 +44,14 @@ def test_a_stopped_a_resumed_and_a_complete_run(train, tmp_path):
     stopped = train(40, walltime_s=0.001)
     assert 0 < stopped.steps < 40
     assert_reported(stopped, tmp_path)
-    whole = train(40)
-    assert whole.steps == 40
-    assert whole.bytes_sent_intra > 2 * MODEL_BYTES, "with the round in the last step"
-    assert_reported(whole, tmp_path)
-    assert 1e9 * load_history(tmp_path).steps["intra"][-1] == pytest.approx(whole.bytes_sent_intra)
-    assert summary_rows(train(40)) == summary_rows(whole)
+    complete = train(40)
+    assert complete.steps == 40
+    assert complete.bytes_sent_intra > 2 * MODEL_BYTES, "with the round in the last step"
+    assert_reported(complete, tmp_path)
+    assert 1e9 * load_history(tmp_path).steps["intra"][-1] == pytest.approx(
+        complete.bytes_sent_intra
+    )
+    assert summary_rows(train(40)) == summary_rows(complete)
 
     (tmp_path / "metrics.jsonl").unlink()
     longer = train(42)

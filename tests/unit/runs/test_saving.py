@@ -1,4 +1,4 @@
-"""Nothing that was trained is lost: last saves that fail, leftovers, files of other releases."""
+"""No training is lost: failed final checkpoints, leftovers, and files of other releases."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def train(folder: Path, size: int = 1, resume: str = "never", **tables: Any) -> 
 
 
 def content_of(folder: Path) -> dict[str, bytes]:
-    """Every file but the logs and claims, which tell of every start."""
+    """Return all files except the logs and leases, which change with every launch."""
     files = {path.relative_to(folder): path for path in folder.rglob("*") if path.is_file()}
     return {
         str(name): path.read_bytes()
@@ -57,10 +57,10 @@ def content_of(folder: Path) -> dict[str, bytes]:
 def test_a_run_whose_last_save_fails_is_not_complete(tmp_path, monkeypatch, at_end):
     real = checkpoint.write_files
 
-    def full_from_step_4(taken: snapshot.Snapshot, folder: Path) -> None:
-        if taken.step >= 4:
+    def full_from_step_4(used: snapshot.Snapshot, folder: Path) -> None:
+        if used.step >= 4:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        real(taken, folder)
+        real(used, folder)
 
     monkeypatch.setattr(checkpoint, "write_files", full_from_step_4)
     # Saves in between wait for each other, so that the ones of steps 2 and 4 are both made.
@@ -77,7 +77,7 @@ def test_a_run_whose_last_save_fails_is_not_complete(tmp_path, monkeypatch, at_e
     assert outcome.complete
 
 
-def test_a_run_whose_record_found_no_room_says_which_checkpoint_is_good(tmp_path, monkeypatch):
+def test_unwritable_metrics_fail_the_run_and_name_the_valid_checkpoint(tmp_path, monkeypatch):
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -90,7 +90,7 @@ def test_a_run_whose_record_found_no_room_says_which_checkpoint_is_good(tmp_path
     assert (status["state"], status["exit_code"]) == ("failed", 73)
 
 
-def test_what_a_killed_first_save_left_goes_with_the_next_start(tmp_path):
+def test_leftovers_of_a_killed_first_checkpoint_are_removed_at_the_next_launch(tmp_path):
     left = tmp_path / "run" / "checkpoints" / "step-00000002.tmp-1"
     left.mkdir(parents=True)
     (left / "replicated.safetensors").write_bytes(b"half")
@@ -102,7 +102,7 @@ def test_what_a_killed_first_save_left_goes_with_the_next_start(tmp_path):
     assert manifest.latest(left.parent).step == 6
 
 
-def newer(path: Path) -> None:
+def bump_format(path: Path) -> None:
     """Make a file one that the next release wrote."""
     if path.suffix == ".toml":
         config = path.read_text().split("\n", 1)[1]
@@ -123,7 +123,7 @@ def newer(path: Path) -> None:
 def test_a_folder_that_a_newer_hpctrain_wrote_to_stays_as_it_is(tmp_path, name):
     run = tmp_path / "run"
     train(run)
-    newer(run / name)
+    bump_format(run / name)
     environment = json.loads((run / "env.json").read_text())
     environment["versions"]["hpctrain"] = "9.1"
     (run / "env.json").write_text(json.dumps(environment))
@@ -136,13 +136,13 @@ def test_a_folder_that_a_newer_hpctrain_wrote_to_stays_as_it_is(tmp_path, name):
     assert content_of(run) == before
 
 
-@pytest.mark.parametrize(("name", "newer"), [("state.json", 4), ("rank-00000.json", 2)])
-def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name, newer):
+@pytest.mark.parametrize(("name", "bump_format"), [("state.json", 4), ("rank-00000.json", 2)])
+def test_a_newer_part_of_a_checkpoint_stops_the_start(tmp_path, name, bump_format):
     run = tmp_path / "run"
     train(run)
-    rewrite(run / "checkpoints" / "step-00000006", name, lambda was: {**was, "format": newer})
+    rewrite(run / "checkpoints" / "step-00000006", name, lambda was: {**was, "format": bump_format})
     before = content_of(run)
-    with pytest.raises(NewerFormat, match=rf"{name}: written by .*format {newer}"):
+    with pytest.raises(NewerFormat, match=rf"{name}: written by .*format {bump_format}"):
         train(run, resume="auto")
     assert content_of(run) == before
 
@@ -184,7 +184,7 @@ def test_a_plan_of_a_newer_hpctrain_is_not_replayed(tmp_path):
     assert FORMATS[replay_policy.PLAN] == replay_policy.FORMAT
 
 
-def test_status_reads_the_end_of_the_record_only(tmp_path, monkeypatch):
+def test_status_reads_only_the_end_of_the_metrics_file(tmp_path, monkeypatch):
     train(tmp_path / "run", evaluate={"every_epochs": 0})
     record = tmp_path / "run" / "metrics.jsonl"
     step = next(line for line in record.read_bytes().splitlines(True) if b'"kind": "step"' in line)
@@ -203,7 +203,7 @@ def test_status_reads_the_end_of_the_record_only(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("content", "problem"), [
     ("{", "is damaged"), ("{}", "fields are missing"), ("[1]", "fields are missing"),
 ])  # fmt: skip
-def test_status_says_what_is_wrong_with_a_damaged_status_file(tmp_path, content, problem):
+def test_status_describes_a_damaged_status_file(tmp_path, content, problem):
     (tmp_path / "status.json").write_text(content)
     with pytest.raises(Exception, match=rf"status.json: .*{problem}.*--resume auto") as caught:
         status_text.status(tmp_path)

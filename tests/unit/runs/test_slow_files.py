@@ -1,4 +1,4 @@
-"""Training on a file system that stands still: no step waits, and nothing is lost."""
+"""Training on a file system that hangs: no step waits, and nothing is lost."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
             stand_still()
         write_lines(self)
 
-    def tell_step(self, clock, *arguments):
+    def log_step(self, clock, *arguments):
         if clock.step == 25:
             assert began.wait(60)
             trained.set()
@@ -52,7 +52,7 @@ def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
     monkeypatch.setattr(run_folder, "_STATUS_EVERY_S", 0.0)
     monkeypatch.setattr(run_folder.RunFolder, "_write_latest", slow_status)
     monkeypatch.setattr(jsonl.JsonLines, "write_pending", slow_lines)
-    monkeypatch.setattr(Journal, "step", tell_step)
+    monkeypatch.setattr(Journal, "step", log_step)
     run_threads(
         1, lambda comm: run_on(World(comm), from_mapping(MLP), Options(out=tmp_path / "run"))
     )
@@ -61,7 +61,7 @@ def test_no_step_waits_for_a_file(tmp_path, monkeypatch, stuck):
     assert read_status(tmp_path / "run").state == "complete"
 
 
-def test_what_a_node_that_comes_back_still_sends_reaches_no_record(tmp_path):
+def test_late_writes_of_a_lost_node_do_not_reach_the_metrics_file(tmp_path):
     """Its pages go to the old places of the file that it had open."""
     path = tmp_path / "metrics.jsonl"
     with Recorder(path) as recorder:
@@ -69,7 +69,7 @@ def test_what_a_node_that_comes_back_still_sends_reaches_no_record(tmp_path):
             recorder.write("step", step)
     late = os.open(path, os.O_WRONLY)
     with Recorder(path, attempt=2, step=3) as recorder:
-        assert recorder.cut_lines == 2
+        assert [line["step"] for line in jsonl.read(path)] == [1, 2, 3]
         os.pwrite(late, b"x" * 3000, 100)
         recorder.write("step", 4)
     os.close(late)
@@ -79,8 +79,8 @@ def test_what_a_node_that_comes_back_still_sends_reaches_no_record(tmp_path):
     assert os.listdir(tmp_path) == ["metrics.jsonl"]
 
 
-def test_a_job_that_lost_the_folder_adds_no_line_to_the_new_record(tmp_path):
-    """It looked at its claim, stood still for minutes, and goes on."""
+def test_a_job_that_lost_the_lease_adds_no_line_to_the_new_metrics_file(tmp_path):
+    """The job checked its lease, was suspended for minutes, and then continues."""
     path, lost = tmp_path / "metrics.jsonl", []
 
     def hold():
@@ -99,7 +99,7 @@ def test_a_job_that_lost_the_folder_adds_no_line_to_the_new_record(tmp_path):
     assert [(line["attempt"], line["step"]) for line in jsonl.read(path)] == [(1, 1), (2, 2)]
 
 
-def test_the_last_word_finds_room_on_a_full_disk(tmp_path, monkeypatch):
+def test_the_final_status_is_written_on_a_full_disk(tmp_path, monkeypatch):
     run = run_folder.RunFolder(tmp_path)
     run.begin(None, {})
 

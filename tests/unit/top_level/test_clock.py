@@ -1,4 +1,4 @@
-"""Steps and samples of a run whose ranks go at their own pace, and periods, over a resume."""
+"""Step and sample counters of asynchronous runs, and interval triggers, across a resume."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.recorded import lines
 
 
 def train(folder, ranks, tree):
-    """Train as far as the tables say, on from what the folder has."""
+    """Train for the configured length, resuming from the folder's checkpoint if any."""
     loaded = from_mapping(
         {
             "data": {"kind": "digits"}, "model": {"kind": "logistic"}, "lr": {"base": 0.01},
@@ -29,28 +29,28 @@ def train(folder, ranks, tree):
 
 
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4)])
-def test_at_their_own_pace_samples_go_on_with_another_number_of_ranks(tmp_path, before, after):
+def test_asynchronous_sample_count_survives_a_change_of_world_size(tmp_path, before, after):
     rule = {"kind": "elastic", "every": 3, "asynchronous": True}
     tree = {"exchange": {"kind": "none"}, "sync": [rule]}
     first = train(tmp_path / "run", before, tree | {"train": {"samples": 1000}})
     second = train(tmp_path / "run", after, tree | {"train": {"samples": 2000}})
-    told = [line["samples"] for line in lines(tmp_path / "run") if line["attempt"] == 2]
-    assert first.samples < told[0] < first.samples + 500
+    logged = [line["samples"] for line in lines(tmp_path / "run") if line["attempt"] == 2]
+    assert first.samples < logged[0] < first.samples + 500
     assert second.samples == pytest.approx(64 * second.step, abs=200)
 
 
-def test_a_clock_that_ranks_kept_without_their_sum_goes_on():
-    """As release 0.1.0 wrote it: a rank's steps and samples, or their mean over ranks."""
-    own = Placed(torch.tensor([12.0, 190.0], dtype=torch.float64), "per_rank", "mean")
+def test_a_legacy_clock_without_summed_samples_resumes():
+    """Release 0.1.0 stored a rank's steps and samples, or their mean over ranks."""
+    local = Placed(torch.tensor([12.0, 190.0], dtype=torch.float64), "per_rank", "mean")
     clock = Clock(1000, 4000, None, own_pace=True)
-    clock.load_state(State({"own": own}, {"step": 10, "samples": 640}))
+    clock.load_state(State({"own": local}, {"step": 10, "samples": 640}))
     assert (clock.own_step, clock.samples) == (12, 640)
     clock.advance(64, 16)
     clock.follow(4 * clock.own_step, 4 * clock.own_samples, 4)
     assert (clock.step, clock.samples) == (13, 704)
 
 
-def test_ranks_that_stepped_together_go_on_at_their_own_pace():
+def test_a_synchronous_run_resumes_asynchronously():
     together, apart = Clock(1000, 4000, None), Clock(1000, 4000, None, own_pace=True)
     together.advance(64, 16)
     apart.load_state(together.state())
@@ -70,19 +70,19 @@ def test_ranks_that_stepped_together_go_on_at_their_own_pace():
     ],
     ids=["steps", "epochs", "due where the first start ended"],
 )
-def test_a_resumed_run_evaluates_by_its_own_period(tmp_path, short, long, expected):
+def test_a_resumed_run_evaluates_at_its_new_interval(tmp_path, short, long, expected):
     evaluate = {"every_epochs": 0}
     train(tmp_path / "run", 1, {"train": {"steps": 20}, "evaluate": evaluate | short})
     train(tmp_path / "run", 1, {"train": {"steps": 50}, "evaluate": evaluate | long})
-    told = [line["step"] for line in lines(tmp_path / "run", "eval") if line["attempt"] == 2]
-    assert told == expected
+    logged = [line["step"] for line in lines(tmp_path / "run", "eval") if line["attempt"] == 2]
+    assert logged == expected
 
 
 @pytest.mark.parametrize("batch", [16, 64, 200])
-def test_a_schedule_ends_with_the_run_also_where_that_goes_on_with_another_batch(tmp_path, batch):
+def test_the_schedule_ends_with_the_run_after_a_resume_with_another_batch_size(tmp_path, batch):
     tree = {"lr": {"base": 0.1, "schedule": "cosine"}}
     train(tmp_path / "run", 1, tree | {"train": {"steps": 20}})
     train(tmp_path / "run", 1, tree | {"train": {"steps": 60}, "batch": {"batch_global": batch}})
-    told = {line["step"]: line["lr"] for line in lines(tmp_path / "run")}
-    assert told[21] > 0.02
-    assert 0.0 < told[60] < 0.001
+    logged = {line["step"]: line["lr"] for line in lines(tmp_path / "run")}
+    assert logged[21] > 0.02
+    assert 0.0 < logged[60] < 0.001

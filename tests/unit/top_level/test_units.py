@@ -1,4 +1,4 @@
-"""Sizes and durations in words, and back."""
+"""Formatting and parsing of sizes and durations."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from hpctrain.units import (
 )
 
 
-def test_sizes_for_people():
-    said = [size_text(n) for n in (0, 999, 1000, 12_345_678, 1.5e15, float("nan"))]
-    assert said == ["0 B", "999 B", "1 kB", "12.3 MB", "1,500 TB", "-"]
+def test_sizes_are_formatted():
+    texts = [size_text(n) for n in (0, 999, 1000, 12_345_678, 1.5e15, float("nan"))]
+    assert texts == ["0 B", "999 B", "1 kB", "12.3 MB", "1,500 TB", "-"]
     assert [memory_text(n) for n in (8, 1 << 20, 3.5 * 2**40)] == ["8 B", "1 MiB", "3.5 TiB"]
 
 
-def test_durations_for_people():
-    said = [time_text(s) for s in (5e6, 9000, 600, 90, 35.2, 0.0042, 12e-6, 0, float("nan"))]
-    assert said == ["57.9 d", "2.5 h", "10 min", "90 s", "35.2 s", "4.2 ms", "12 us", "0 s", "-"]
+def test_durations_are_formatted():
+    texts = [time_text(s) for s in (5e6, 9000, 600, 90, 35.2, 0.0042, 12e-6, 0, float("nan"))]
+    assert texts == ["57.9 d", "2.5 h", "10 min", "90 s", "35.2 s", "4.2 ms", "12 us", "0 s", "-"]
     assert [clock_text(3725.4), clock_text(180_000)] == ["01:02:05", "50:00:00"]
     assert [clock_text(s, days=True) for s in (3600, 180_000)] == ["01:00:00", "2-02:00:00"]
 
 
 @pytest.mark.parametrize(
-    ("given", "found"),
+    ("value", "expected"),
     [
         (90, 90),
         (0.5, 0.5),
@@ -45,20 +45,20 @@ def test_durations_for_people():
         (datetime.time(1, 30), 5400),
     ],
 )
-def test_durations_as_people_write_them(given, found):
-    assert seconds(given) == found
+def test_durations_are_parsed(value, expected):
+    assert seconds(value) == expected
 
 
-@pytest.mark.parametrize("given", ["", "ten", "-5", -5, "5 weeks", "10:30", True, None])
-def test_what_is_no_duration_is_refused(given):
-    with pytest.raises(ValueError, match=f'"{given}" is not a duration; write 90, "90s"'):
-        seconds(given)
-    with pytest.raises(UsageError, match=f"^--limit {given}: "):
-        option_seconds("--limit", given)
+@pytest.mark.parametrize("value", ["", "ten", "-5", -5, "5 weeks", "10:30", True, None])
+def test_invalid_durations_are_rejected(value):
+    with pytest.raises(ValueError, match=f'"{value}" is not a duration; write 90, "90s"'):
+        seconds(value)
+    with pytest.raises(UsageError, match=f"^--limit {value}: "):
+        option_seconds("--limit", value)
 
 
-def test_times_of_schedulers():
-    said = ["1-02:03:04", "2:03:04", "5:00", "1-02", "1-02:30"]
-    assert [limit_seconds(text) for text in said] == [93_784, 7384, 300, 93_600, 95_400]
+def test_scheduler_walltimes_are_parsed():
+    texts = ["1-02:03:04", "2:03:04", "5:00", "1-02", "1-02:30"]
+    assert [limit_seconds(text) for text in texts] == [93_784, 7384, 300, 93_600, 95_400]
     with pytest.raises(ValueError, match="UNLIMITED"):
         limit_seconds("UNLIMITED")
