@@ -26,7 +26,6 @@ class Reached(Protocol):
     @property
     def progress(self) -> float:
         """The completed fraction of the run, from 0 to 1."""
-        ...
 
     @property
     def done(self) -> bool: ...

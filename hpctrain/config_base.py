@@ -309,8 +309,8 @@ def _named(setting: str, kind: str) -> Any:
         if module_name == "__main__":
             raise ConfigError(
                 f"{setting}: a notebook or script defines {name}, and this is another process, "
-                "which cannot import it (nor can data.workers). Put it into a file, such as mine.py, "
-                f'import mine, and give mine.{name}, or "mine:{name}"'
+                "which cannot import it (nor can data.workers). Put it into a file, such as "
+                f'mine.py, import mine, and give mine.{name}, or "mine:{name}"'
             ) from None
         raise ConfigError(
             f'{setting}: {error}. Write "package.module:name" with a function or class that the '

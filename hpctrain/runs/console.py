@@ -55,9 +55,7 @@ class _Console(Console):
 
 
 def choose_display(
-    mode: Literal["auto"] | Display,
-    terminal: Terminal | None,
-    environment: Mapping[str, str],
+    mode: Literal["auto"] | Display, terminal: Terminal | None, environment: Mapping[str, str]
 ) -> Display:
     """Resolve `record.progress = "auto"` to a live bar if interactive, else to plain lines.
 

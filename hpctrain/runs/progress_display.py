@@ -136,9 +136,8 @@ class Progress:
         self._console.print(grid)
         self._console.print(f"run folder: {one_line(summary.folder)}", soft_wrap=True)
         for position, text in enumerate(summary.following):
-            self._console.print(
-                f"{'      ' if position else 'next: '}{one_line(text)}", soft_wrap=True
-            )
+            prefix = "      " if position else "next: "
+            self._console.print(prefix + one_line(text), soft_wrap=True)
 
     def _eta_s(self, now: float, fraction: float) -> float | None:
         gained = fraction - self._first_fraction

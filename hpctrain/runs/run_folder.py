@@ -128,14 +128,7 @@ class RunFolder:
         if time.monotonic() - self._told_s >= _STATUS_EVERY_S:
             self._tell(self._status("running", step, samples, epoch, None))
 
-    def end(
-        self,
-        state: Ending,
-        step: int,
-        samples: int,
-        epoch: float,
-        exit_code: int,
-    ) -> None:
+    def end(self, state: Ending, step: int, samples: int, epoch: float, exit_code: int) -> None:
         """Write the run's final state and exit code to status.json. Local, rank 0.
 
         A full disk is logged. If another rank has aborted the job and recorded its failure, that
@@ -175,16 +168,8 @@ class RunFolder:
         self, state: str, step: int, samples: int, epoch: float, exit_code: int | None
     ) -> Status:
         self._told_s = time.monotonic()
-        return Status(
-            state=state,
-            step=step,
-            samples=samples,
-            epoch=epoch,
-            attempt=self.attempt,
-            exit_code=exit_code,
-            updated_s=time.time(),
-            **this_process(),
-        )
+        fields = this_process() | {"updated_s": time.time()}
+        return Status(state, step, samples, epoch, self.attempt, exit_code, **fields)
 
     def _tell(self, status: Status) -> None:
         self._latest = status

@@ -92,13 +92,13 @@ def is_running(status: Status) -> bool | None:
     return status.pid != os.getpid() and start_of(status.pid) == status.pid_start
 
 
-def this_process() -> dict[str, Any]:
+def this_process(environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
     """Return the status.json fields that identify this process: pid, start, host and job. Local."""
     return {
         "pid": os.getpid(),
         "pid_start": start_of(os.getpid()),
         "host": socket.gethostname(),
-        "job_id": job_id(),
+        "job_id": job_id(environment),
     }
 
 

@@ -219,7 +219,7 @@ def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, mo
 
 
 def test_divebatch_sees_whole_epochs_on_a_single_rank(tmp_path):
-    """Of 6 steps at most one has its noise measured; an epoch without any must not say NaN."""
+    """At most one in 6 steps has its noise measured; an epoch without any must not say NaN."""
     batch = {"kind": "divebatch", "batch_global": 256, "batch_max": 1024, "resize_every": 1}
     tree = TREE | {"batch": batch | {"delta": 0.001}, "train": {"epochs": 5}}
     train(tree, 1, tmp_path / "run")

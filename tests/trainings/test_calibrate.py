@@ -187,7 +187,7 @@ def test_synchronizing_replicas_are_calibrated_and_others_refused(tmp_path, monk
     assert stopped == [None, None]
 
     tree["sync"] = [{"kind": "downpour", "every": 4}]
-    with pytest.raises(UsageError, match="calibrate a run whose rules meet"):
+    with pytest.raises(UsageError, match="calibrate a run with synchronous rules"):
         find(train(tree, 2, tmp_path / "apart"), 2, CalibrationRequest(most=2))
 
 

@@ -154,7 +154,7 @@ def test_an_outer_optimizer_acts_with_one_replica(optimiser, lr, tmp_path, monke
 
 
 def test_two_models_by_nccl(monkeypatch):
-    """As a GAN has them: one backward pass goes through both."""
+    """One backward pass goes through both models, as in a GAN."""
 
     def rank_program(comm):
         torch.manual_seed(0)

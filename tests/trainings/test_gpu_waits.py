@@ -192,7 +192,7 @@ def test_gradients_are_divided_inside_their_sum(with_loss, passes, monkeypatch):
 
 
 def test_a_fused_optimizer_skips_non_finite_updates(monkeypatch):
-    """Of two that share a model too; the next step says so, and then the loop may go on."""
+    """Two optimizers of one model both skip; the next step reports it, and training continues."""
 
     def rank_program(comm):
         model = nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 1)).to("cuda")
@@ -263,7 +263,7 @@ def test_what_a_gpu_computes_meanwhile_is_no_waiting_for_data(computes_s, waits_
 
 
 def test_validation_batches_are_transferred_like_training_batches(monkeypatch):
-    """As bytes, the next ones while the first are computed, and nobody waits for them."""
+    """They are sent as bytes, overlapped with the computation, without a host sync."""
     images = torch.randint(256, (7, 3, 4, 4), dtype=torch.uint8)
     labels = np.arange(7)
     files = [str(number) for number in range(7)]

@@ -54,7 +54,7 @@ def resume(run: Path, size: int) -> dict[str, float]:
 
 
 def near(expected: dict[Any, float], *, double: bool = False) -> Any:
-    """As far as processors and versions of torch round differently."""
+    """Compare with a tolerance for the rounding of other CPUs and torch versions."""
     return pytest.approx(expected, rel=1e-9 if double else 1e-3, abs=0)
 
 

@@ -248,12 +248,7 @@ def _repieced(
 
 
 def _assembled(
-    files: Files,
-    key: str,
-    old_size: int,
-    rank: int,
-    target: Placed,
-    share: float,
+    files: Files, key: str, old_size: int, rank: int, target: Placed, share: float
 ) -> torch.Tensor | None:
     """Rebuild a group's flat vector from the old ranks' pieces, and cut out those of `target`.
 

@@ -76,10 +76,7 @@ class SnapshotMemory:
         self._buffers: dict[str, torch.Tensor] = {}
 
     def take(
-        self,
-        step: int,
-        parts: dict[str, State],
-        additions: Callable[[], dict[str, State]] = dict,
+        self, step: int, parts: dict[str, State], additions: Callable[[], dict[str, State]] = dict
     ) -> Snapshot:
         """Copy the tensors and counters that this rank writes to host memory. Local.
 

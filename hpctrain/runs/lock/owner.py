@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
 from hpctrain.runs.bounded_read import read_small
-from hpctrain.runs.status import job_id, start_of
+from hpctrain.runs.status import start_of, this_process
 
 SUCCEEDS = "HPCTRAIN_SUCCEEDS"
 """The environment variable in which job scripts pass the id of the job that this one continues."""
@@ -49,16 +49,8 @@ class Holder:
     def this(cls, environment: Mapping[str, str] = os.environ, folder: str = "") -> Holder:
         """Describe the current process as a lock owner, with a new random token. Local."""
         restart = environment.get("SLURM_RESTART_COUNT", "")
-        return cls(
-            token=uuid.uuid4().hex,
-            host=socket.gethostname(),
-            machine=_machine(),
-            pid=os.getpid(),
-            pid_start=start_of(os.getpid()),
-            job_id=job_id(environment),
-            restart=int(restart) if restart.isdigit() else 0,
-            folder=folder,
-        )
+        restarts, process = int(restart) if restart.isdigit() else 0, this_process(environment)
+        return cls(uuid.uuid4().hex, machine=_machine(), restart=restarts, folder=folder, **process)
 
     @classmethod
     def read(cls, path: Path) -> Holder | None:

@@ -31,11 +31,7 @@ class FolderChoice:
 
 
 def choose(
-    name: str,
-    out: Path | None,
-    resume: str,
-    base: Path = RUNS,
-    busy: Collection[Path] = (),
+    name: str, out: Path | None, resume: str, base: Path = RUNS, busy: Collection[Path] = ()
 ) -> FolderChoice:
     """Select the run folder from `--out` and `--resume`, and create it if needed. Local, rank 0.
 

@@ -7,9 +7,9 @@ behind the decision. `[batch] kind = "replay"` reads the file.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 
+from hpctrain.batch.policy import Decision
 from hpctrain.runs.file_formats import FORMATS
 from hpctrain.runs.metrics.async_writer import Ask, Work, at_once
 from hpctrain.runs.metrics.jsonl import JsonLines
@@ -33,17 +33,8 @@ class Plan(JsonLines):
     ) -> None:
         super().__init__(path, step=step - 1, ask=ask, hold=hold)
 
-    def write(
-        self,
-        *,
-        step: int,
-        samples: int,
-        batch_global: int,
-        lr_gain: float,
-        reason: str,
-        facts: Mapping[str, float | bool | str | None],
-    ) -> None:
+    def write(self, step: int, samples: int, decision: Decision) -> None:
         """Append one decision of the batch policy, with the statistics behind it. Local."""
-        line = {"step": step, "samples": samples, "batch_global": batch_global}
+        line = {"step": step, "samples": samples, "batch_global": decision.batch_global}
         line["format"] = FORMATS["batch_plan.jsonl"]
-        self.append(line | {"lr_gain": lr_gain, "reason": reason} | dict(facts))
+        self.append(line | {"lr_gain": decision.gain, "reason": decision.reason, **decision.facts})

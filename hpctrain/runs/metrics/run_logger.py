@@ -173,10 +173,7 @@ class Journal:
         self._write("step", clock, **fields)
 
     def last_step(
-        self,
-        clock: Reached,
-        sums: Sums | None,
-        noise: Callable[[], Mapping[str, float | None]],
+        self, clock: Reached, sums: Sums | None, noise: Callable[[], Mapping[str, float | None]]
     ) -> None:
         """Log the metrics of the last step when the run stops early.
 
@@ -203,14 +200,7 @@ class Journal:
     def decision(self, clock: Reached, decision: Decision, *, tell: bool) -> None:
         """Append a batch-size decision to batch_plan.jsonl; with `announce`, also log a note."""
         if self._plan:
-            self._plan.write(
-                step=clock.step,
-                samples=clock.samples,
-                batch_global=decision.batch_global,
-                lr_gain=decision.gain,
-                reason=decision.reason,
-                facts=decision.facts,
-            )
+            self._plan.write(clock.step, clock.samples, decision)
         if tell:
             self.note(clock, f"batch: {decision.reason}")
 

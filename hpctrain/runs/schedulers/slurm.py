@@ -57,9 +57,8 @@ class Slurm:
 
     def queued(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
         filters = [f"--jobs={job_id}"] if job_id else ["--me", f"--name={name}"]
-        lines = glance(
-            "squeue", "--noheader", *filters, *_at(cluster), "--format=%A %i %T, start %S, %r"
-        )
+        columns = "--format=%A %i %T, start %S, %r"
+        lines = glance("squeue", "--noheader", *filters, *_at(cluster), columns)
         if lines is None:
             return None
         # An array task can have the id of its array, for which squeue lists all tasks; %A is the

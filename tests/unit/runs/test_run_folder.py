@@ -200,7 +200,7 @@ def test_resume_of_a_named_folder(base, tmp_path):
     run = make_run(tmp_path / "a")
     assert choose("x", None, str(run.path)).resumes
     assert choose("x", run.path, str(run.path)).resumes
-    with pytest.raises(UsageError, match="leave --out"):
+    with pytest.raises(UsageError, match="omit --out"):
         choose("x", tmp_path / "b", str(run.path))
     with pytest.raises(UsageError, match="not a run folder with a checkpoint"):
         choose("x", None, str(tmp_path / "absent"))
