@@ -1,4 +1,4 @@
-"""Small data files for tests, and loading on one or several pretended ranks."""
+"""Writes small data files for tests, and loads datasets on one or several thread ranks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CIFAR_RECORD_BYTES = 3073
 
 
 def load_on(size: int, config: Any, seed: int = 0) -> list[DataSets]:
-    """What every one of `size` ranks of one node loads; raises what rank 0 raised."""
+    """Load a dataset on `size` ranks of one node and return each rank's result."""
     try:
         return run_threads(size, lambda comm: config.load(comm.node(), seed))
     except RankError as error:
@@ -37,7 +37,7 @@ def random_images(count: int, shape: tuple[int, ...], seed: int = 0) -> np.ndarr
 
 
 def write_mnist(root: Path, n_train: int = 40, n_test: int = 12) -> dict[str, np.ndarray]:
-    """A set like MNIST in root/mnist: training files .gz, held-out files plain."""
+    """Write a tiny MNIST to root/mnist: training files as .gz, validation files plain."""
     folder = root / "mnist"
     folder.mkdir()
     arrays = {
@@ -55,14 +55,14 @@ def write_mnist(root: Path, n_train: int = 40, n_test: int = 12) -> dict[str, np
 
 
 def cifar_records(count: int, seed: int) -> np.ndarray:
-    """(count, 3073) uint8: label, then pixels."""
+    """Return (count, 3073) uint8 CIFAR-10 records: a label, then the pixels."""
     records = random_images(count, (CIFAR_RECORD_BYTES,), seed)
     records[:, 0] %= 10
     return records
 
 
 def write_cifar(root: Path, records_per_file: int = 7, train_files: int = 2) -> np.ndarray:
-    """A folder cifar-10-batches-bin; returns the training records."""
+    """Write a tiny cifar-10-batches-bin folder and return its training records."""
     folder = root / "cifar-10-batches-bin"
     folder.mkdir()
     train = [cifar_records(records_per_file, seed) for seed in range(train_files)]
@@ -74,7 +74,7 @@ def write_cifar(root: Path, records_per_file: int = 7, train_files: int = 2) -> 
 
 
 def pack(folder: Path, archive: Path) -> None:
-    """A tar archive of a folder, compressed as its name says, and the folder's end."""
+    """Write a folder to a tar archive, compressed according to the archive's extension."""
     ending = archive.suffix.removeprefix(".")
     with tarfile.open(archive, f"w:{ending if ending != 'tar' else ''}") as tar:
         tar.add(folder, folder.name)

@@ -1,9 +1,9 @@
-"""How far scripts on several ranks end from the same scripts without hpctrain.
+"""Compares the example scripts on several ranks with the same scripts without hpctrain.
 
     tools/launch 3 -- python -m benchmarks.correctness.example_scripts
 
-Prints for each script in docs/examples/own its lines for hpctrain, and the distance of the weights
-over their length, in float64 and float32.
+For each script in docs/examples/own, it prints the number of lines added for hpctrain and the
+relative distance between the final weights, in float64 and float32.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from __future__ import annotations
 import os
 import re
 import sys
-import tempfile
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from unittest import mock
 
@@ -28,56 +28,53 @@ SCRIPTS = sorted((Path(__file__).resolve().parents[2] / "docs" / "examples" / "o
 
 
 def plain(text: str) -> str:
-    """The script in one process; of hpctrain it has the order of the data alone."""
+    """Return the single-process version of a script, which keeps only hpctrain's data order."""
     text = re.sub(r"loader = hpctrain.share\(loader\).*\n", "loader = SHARE(loader)\n", text)
     text = re.sub(r".*  # \+.*\n", "", text)
     return re.sub(r"in \S+:  # was: (.*)\n", r"in \1:\n", text)
 
 
 def lines(text: str) -> tuple[int, int]:
-    """Lines added or changed: to train, and with saving and going on."""
+    """Return the number of lines added or changed: for training, and with checkpoint and resume."""
     marked = re.findall(r"  # (\+|was:)(.*)\n", text)
     saving = [kind for kind, rest in marked if kind == "was:" or "saves" in rest]
     return len(marked) - len(saving), len(marked)
 
 
 def weights(text: str, name: str, dtype: torch.dtype, alone: Communicator) -> Tensor:
-    """Run a script; the parameters of all its models."""
+    """Execute a script and return the parameters of all its models as one float64 vector."""
     before = torch.get_default_dtype()
     torch.set_default_dtype(dtype)
-    found: dict[str, Any] = {"__name__": "__main__", "SHARE": partial(hpctrain.share, comm=alone)}
+    scope: dict[str, Any] = {"__name__": "__main__", "SHARE": partial(hpctrain.share, comm=alone)}
     try:
-        exec(compile(text, name, "exec"), found)
+        exec(compile(text, name, "exec"), scope)
     finally:
         torch.set_default_dtype(before)
-    for sync in found.get("sync", ()) if isinstance(found.get("sync"), tuple) else ():
-        sync.join()
-    if hasattr(found.get("sync"), "join"):
-        found["sync"].join()
-    models = {id(one): one for one in found.values() if isinstance(one, nn.Module)}.values()
-    return torch.cat([p.detach().flatten().double() for one in models for p in one.parameters()])
+    for sync in scope["sync"] if isinstance(scope.get("sync"), tuple) else [scope.get("sync")]:
+        if hasattr(sync, "join"):
+            sync.join()
+    models = {id(obj): obj for obj in scope.values() if isinstance(obj, nn.Module)}.values()
+    return torch.cat([p.detach().flatten().double() for obj in models for p in obj.parameters()])
 
 
 def distance(script: Path, dtype: torch.dtype) -> float:
-    """Collective. Of the weights on these ranks from those of one process, relative."""
+    """Return the relative distance between distributed and single-process weights. Collective."""
     text, world = script.read_text(), mpi.start()
     alone_comm = world.split(world.rank)
     assert alone_comm is not None
-    with tempfile.TemporaryDirectory() as folder:
-        out = {"HPCTRAIN_OUT": f"{folder}/run"}
-        with mock.patch.dict(os.environ, out):
-            together = weights(text, str(script), dtype, alone_comm)
-    alone = weights(plain(text), str(script), dtype, alone_comm)
-    return float((together - alone).norm() / alone.norm())
+    with TemporaryDirectory() as tmp, mock.patch.dict(os.environ, HPCTRAIN_OUT=f"{tmp}/run"):
+        distributed = weights(text, str(script), dtype, alone_comm)
+    single = weights(plain(text), str(script), dtype, alone_comm)
+    return float((distributed - single).norm() / single.norm())
 
 
 def main() -> None:
-    """Print the table."""
+    """Print each script's changed lines and weight distances."""
     for script in SCRIPTS:
-        found = [distance(script, dtype) for dtype in (torch.float64, torch.float32)]
+        distances = [distance(script, dtype) for dtype in (torch.float64, torch.float32)]
         if hpctrain.rank() == 0:
             to_train, to_save = lines(script.read_text())
-            texts = " ".join(f"{value:8.1e}" for value in found)
+            texts = " ".join(f"{value:8.1e}" for value in distances)
             print(f"{script.stem:10} ranks {hpctrain.size()}  lines {to_train} {to_save}  {texts}")
             sys.stdout.flush()
 

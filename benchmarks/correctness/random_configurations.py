@@ -1,17 +1,17 @@
-"""Random valid configurations: is a run that was stopped and continued the run that was not?
+"""Checks on random valid configurations that a stopped and resumed run equals an unbroken one.
 
-    python -m benchmarks.correctness.random_configurations [--count 300] [--seed 0] [--only NUMBER]
-                                               [--beside 2] [--out FILE.json]
+    python -m benchmarks.correctness.random_configurations [--count 300] [--seed 0]
+        [--only NUMBER] [--beside 2] [--out FILE.json]
 
-Every draw combines data, a model (a third with batch normalisation), an optimiser, a schedule, a
-batch policy, an exchange, [[sync]] rules, regularisers and evaluations, on 1 to 4 ranks, which are
-threads on nodes of 1 or 2. It is trained once undisturbed. Then the same is stopped at a random
-step and continued. Parameters, buffers, samples, step sizes, evaluations and all else that the
-record holds, but for times and bytes, must be equal to the last bit. Draws that go by the clock
-(goodput, auto, rules that are asynchronous or count seconds) must end, with finite losses. A run
-that is refused before its first step is changed as the refusal says, and must train then.
+Each trial combines data, a model (a third with batch normalization), an optimizer, a schedule, a
+batch policy, an exchange, [[sync]] rules, regularizers and evaluations, on 1 to 4 ranks, which are
+threads on nodes of 1 or 2. It is trained once without interruption, then again with a stop at a
+random step and a resume. Parameters, buffers, samples, learning rates, evaluations and all other
+logged metrics except times and bytes must be bitwise identical. Timing-dependent trials (goodput,
+auto, rules that are asynchronous or count seconds) must only finish, with finite losses. A run that
+is rejected before its first step is changed as the error message says, and must then train.
 
-Draws that the configuration itself refuses are drawn again. The same numbers give the same draws.
+Configurations that fail validation are sampled again. Equal seeds give equal trials.
 """
 
 from __future__ import annotations
@@ -50,29 +50,33 @@ from hpctrain.transport.threads import RankError, run_threads
 HERE = "benchmarks.correctness.random_configurations"
 Tree = dict[str, Any]
 LIMIT_S = 600.0
-"""A draw that takes longer has failed."""
+"""A trial that takes longer counts as failed."""
+
+SAM, NOISE = {"kind": "sam"}, {"kind": "noise", "variance": 0.01}
+SAM_AVERAGE, WASSERSTEIN = SAM | {"form": "average"}, {"kind": "wasserstein", "strength": 0.1}
+REGULARISERS = [[SAM], [SAM_AVERAGE], [{"kind": "spectral"}], [WASSERSTEIN], [NOISE], [SAM, NOISE]]
 
 OF_TIME = re.compile(
     r"time_s|attempt|.*_s$|bytes_sent_.*|samples_per_s|measure_share|measure_every|retry_share"
 )
-"""Fields of the record that say how long something took, or where it was counted."""
+"""Matches the metrics fields that depend on timing or on the attempt."""
 
 
 def samples(task: str, n: int) -> Dataset[Any]:
-    """n samples: "classes" and "numbers" (8,) -> a class or 2 numbers, "tokens" (6,) -> (6,)."""
-    made = torch.Generator().manual_seed(5)
+    """Return n samples: "classes" or "numbers" map (8,) to a class or 2 values, "tokens" 6 to 6."""
+    rng = torch.Generator().manual_seed(5)
     if task == "tokens":
-        tokens = torch.randint(0, 9, (n, 7), generator=made)
+        tokens = torch.randint(0, 9, (n, 7), generator=rng)
         targets = tokens[:, 1:].clone()
-        targets[torch.rand(n, 6, generator=made) < 0.4] = -100  # rows may have none that counts
+        targets[torch.rand(n, 6, generator=rng) < 0.4] = -100  # rows may have none that counts
         return TensorDataset(tokens[:, :-1], targets)
-    inputs = torch.randn(n, 8, generator=made)
-    wanted = inputs @ torch.randn(8, 3, generator=made)
-    return TensorDataset(inputs, wanted.argmax(1) if task == "classes" else wanted[:, :2])
+    inputs = torch.randn(n, 8, generator=rng)
+    outputs = inputs @ torch.randn(8, 3, generator=rng)
+    return TensorDataset(inputs, outputs.argmax(1) if task == "classes" else outputs[:, :2])
 
 
 class Net(nn.Module):
-    """Small, with what is hard to train on several ranks."""
+    """A small model with features that are hard to distribute: norms, dropout, unused layers."""
 
     def __init__(self, spec: Spec, norm: str, dropout: float, spare: str) -> None:
         super().__init__()
@@ -86,28 +90,28 @@ class Net(nn.Module):
         self.used = spare == "sometimes"
 
     def forward(self, x: Tensor) -> Tensor:
-        found = self.first(x)
-        turned = self.batch and self.tokens
-        found = self.norm(found.transpose(1, 2)).transpose(1, 2) if turned else self.norm(found)
-        found = found + torch.tanh(self.hidden(self.drop(found)))
+        h = self.first(x)
+        transpose = self.batch and self.tokens
+        h = self.norm(h.transpose(1, 2)).transpose(1, 2) if transpose else self.norm(h)
+        h = h + torch.tanh(self.hidden(self.drop(h)))
         if self.used and self.spare is not None and self.training and torch.rand(()) < 0.4:
-            found = found + self.spare(found)
-        logits: Tensor = self.last(found)
+            h = h + self.spare(h)
+        logits: Tensor = self.last(h)
         return logits
 
 
 def net(spec: Spec, **args: Any) -> nn.Module:
-    """The model of a configuration."""
+    """Build the model of a random configuration."""
     return Net(spec, **args)
 
 
 def span(outputs: Tensor, targets: Tensor) -> dict[str, float]:
-    """Metrics of one's own."""
+    """Compute custom evaluation metrics: the range of the outputs and the number of targets."""
     return {"span": float(outputs.max() - outputs.min()), "count": float(len(targets))}
 
 
 class Draw:
-    """One configuration, as it falls."""
+    """A randomly sampled run configuration, with its world size and the step at which it stops."""
 
     def __init__(self, seed: int, number: int) -> None:
         self.chance = random.Random(f"{seed} {number}")
@@ -121,12 +125,12 @@ class Draw:
                 break
             except ConfigError:
                 self.redrawn += 1
-        # Replicas hear of a stop 16 steps later and more.
+        # Replicas learn of a stop request at least 16 steps later.
         self.stop_at = self.chance.randint(1, 30 if "sync" in self.tree else 12)
 
     @property
     def clocked(self) -> bool:
-        """Whether what happens depends on how long steps take."""
+        """True if the run's behaviour depends on how long its steps take."""
         tree = self.tree
         return (
             tree["batch"].get("kind") == "goodput"
@@ -136,7 +140,7 @@ class Draw:
         )
 
     def kinds(self) -> dict[str, str]:
-        """What was drawn, by table."""
+        """Return the sampled kind of each configuration section."""
         tree = self.tree
         return {
             "ranks": str(self.ranks),
@@ -153,7 +157,7 @@ class Draw:
         }
 
     def _some(self, share: float, **keys: Any) -> Tree:
-        """Each of these keys with that probability, a list giving its value."""
+        """Include each key with probability `share`, with a random value from its list."""
         pick = self.chance.choice
         return {k: pick(v) for k, v in keys.items() if self.chance.random() < share}
 
@@ -196,105 +200,92 @@ class Draw:
             tree["optimiser"] = self._sgd() | self._some(0.3, clip_norm=[0.5])
         if tree["exchange"].get("scope", "world") != "world" or tree["exchange"]["kind"] == "none":
             tree["sync"] = [self._rule() for _ in range(pick([1, 1, 1, 2]))]
-            tree["train"] = pick([{"epochs": 9}, {"steps": 75}]) | self._some(
-                0.3, dtype=["float64"], recompute=[True]
-            )
+            tree["train"] = pick([{"epochs": 9}, {"steps": 75}])
+            tree["train"] |= self._some(0.3, dtype=["float64"], recompute=[True])
         if chance() < 0.3:
-            tree["regulariser"] = pick(
-                [
-                    [{"kind": "sam"}],
-                    [{"kind": "sam", "form": "average"}],
-                    [{"kind": "spectral"}],
-                    [{"kind": "wasserstein", "strength": 0.1}],
-                    [{"kind": "noise", "variance": 0.01}],
-                    [{"kind": "sam"}, {"kind": "noise", "variance": 0.01}],
-                ]
-            )
+            tree["regulariser"] = deepcopy(pick(REGULARISERS))
         return tree
 
     def _optimiser(self) -> Tree:
         names = ["Adam", "RMSprop", "Adagrad", "Adadelta", "NAdam", "RAdam", "Adamax", "ASGD"]
-        of_torch = [f"torch.optim:{name}" for name in names]
-        kind = self.chance.choice(["sgd"] * 8 + ["adamw"] * 4 + of_torch)
-        table: Tree = {"kind": kind} | self._some(0.3, clip_norm=[0.5])
+        torch_kinds = [f"torch.optim:{name}" for name in names]
+        kind = self.chance.choice(["sgd"] * 8 + ["adamw"] * 4 + torch_kinds)
+        config: Tree = {"kind": kind} | self._some(0.3, clip_norm=[0.5])
         if ":" in kind:
-            return table | {"args": self._some(0.5, weight_decay=[0.01])}
-        table |= self._some(0.6, weight_decay=[0.01, 0.1]) | self._some(0.2, sharded=[True])
-        table |= self._sgd() if kind == "sgd" else {}
-        return table | self._some(0.15, half_life_batch=[16])
+            return config | {"args": self._some(0.5, weight_decay=[0.01])}
+        config |= self._some(0.6, weight_decay=[0.01, 0.1]) | self._some(0.2, sharded=[True])
+        config |= self._sgd() if kind == "sgd" else {}
+        return config | self._some(0.15, half_life_batch=[16])
 
     def _sgd(self) -> Tree:
-        table: Tree = {"kind": "sgd"} | self._some(0.7, momentum=[0.9, 0.5], weight_decay=[0.01])
-        return table | (self._some(0.3, nesterov=[True]) if table.get("momentum") else {})
+        config: Tree = {"kind": "sgd"} | self._some(0.7, momentum=[0.9, 0.5], weight_decay=[0.01])
+        return config | (self._some(0.3, nesterov=[True]) if config.get("momentum") else {})
 
     def _lr(self) -> Tree:
         schedule = self.chance.choice(["constant", "cosine", "onecycle", "wsd", "step"])
         kind = self.chance.choice(["none", "none", "linear", "sqrt", "adascale", "stich"])
         base = self.chance.choice([0.003, 0.02])
-        table: Tree = {"kind": kind, "schedule": schedule, "base": base}
-        table |= {"milestones": [0.5, 1.2]} if schedule == "step" else {}
-        table |= {"reference_batch": 16} if kind != "none" else {}
-        table |= {"critical_batch": 40} if kind == "stich" else {}
-        return table | self._some(0.3, warmup_epochs=[0.4])
+        config: Tree = {"kind": kind, "schedule": schedule, "base": base}
+        config |= {"milestones": [0.5, 1.2]} if schedule == "step" else {}
+        config |= {"reference_batch": 16} if kind != "none" else {}
+        config |= {"critical_batch": 40} if kind == "stich" else {}
+        return config | self._some(0.3, warmup_epochs=[0.4])
 
     def _batch(self) -> Tree:
-        kind = self.chance.choice(
-            ["fixed"] * 5 + ["adabatch"] * 2 + ["normtest", "cosine", "divebatch", "goodput"]
-        )
-        table: Tree = {"kind": kind, "batch_global": self.chance.randint(4, 24)}
+        others = ["normtest", "cosine", "divebatch", "goodput"]
+        kind = self.chance.choice(["fixed"] * 5 + ["adabatch"] * 2 + others)
+        config: Tree = {"kind": kind, "batch_global": self.chance.randint(4, 24)}
         # Noise is measured less often where that takes long, and decisions follow it.
-        table |= {"measure": "on"} | self._some(0.3, micro_batch=[1, 2, 3, 5])
+        config |= {"measure": "on"} | self._some(0.3, micro_batch=[1, 2, 3, 5])
         if kind != "fixed":
-            table |= {"batch_max": 40} | self._some(0.3, batch_min=[4])
-        table |= {"every_epochs": 0.7, "factor": 1.5} if kind == "adabatch" else {}
-        table |= {"resize_every": 1, "delta": 0.3} if kind == "divebatch" else {}
-        return table | ({"check_every": 4} if kind not in ("fixed", "adabatch") else {})
+            config |= {"batch_max": 40} | self._some(0.3, batch_min=[4])
+        config |= {"every_epochs": 0.7, "factor": 1.5} if kind == "adabatch" else {}
+        config |= {"resize_every": 1, "delta": 0.3} if kind == "divebatch" else {}
+        return config | ({"check_every": 4} if kind not in ("fixed", "adabatch") else {})
 
     def _exchange(self) -> Tree:
         pick = self.chance.choice
         others = ["powersgd", "quantise", "delayed", "auto"]
         kind = pick(["dense"] * 4 + ["topk"] * 5 + ["none"] * 8 + others)
-        table: Tree = {"kind": kind}
+        config: Tree = {"kind": kind}
         if kind in ("topk", "auto"):
-            table |= {"dense_below": pick([0, 100]), "density": pick([0.05, 0.2])}
-            table |= {"gives": pick(["update", "gradient"])}
-            table |= self._some(0.3, warmup_steps=[6], masking=[False], hierarchy=[False])
-            table |= self._some(0.3, algorithm=["gather", "owner", "exclusive"], index=["uint32"])
-            table |= self._some(0.3, values=["float32", "bfloat16", "sign"], xi_every=[5])
-        table |= {"start_step": pick([0, 5])} if kind == "powersgd" else {}
-        table |= pick([{"chunk": 32}, {"scheme": "qsgd", "bits": 4}]) if kind == "quantise" else {}
-        table |= {"delay": pick([1, 2])} if kind == "delayed" else {}
+            config |= {"dense_below": pick([0, 100]), "density": pick([0.05, 0.2])}
+            config |= {"gives": pick(["update", "gradient"])}
+            config |= self._some(0.3, warmup_steps=[6], masking=[False], hierarchy=[False])
+            config |= self._some(0.3, algorithm=["gather", "owner", "exclusive"], index=["uint32"])
+            config |= self._some(0.3, values=["float32", "bfloat16", "sign"], xi_every=[5])
+        config |= {"start_step": pick([0, 5])} if kind == "powersgd" else {}
+        config |= pick([{"chunk": 32}, {"scheme": "qsgd", "bits": 4}]) if kind == "quantise" else {}
+        config |= {"delay": pick([1, 2])} if kind == "delayed" else {}
         if kind != "none":
-            table |= self._some(0.2, scope=["node"])
-        return table
+            config |= self._some(0.2, scope=["node"])
+        return config
 
     def _rule(self) -> Tree:
-        kind = self.chance.choice(
-            ["average"] * 3 + ["leader", "leader", "elastic", "gossip", "fedaware", "qsparse"]
-            + ["downpour"]
-        )  # fmt: skip
-        table: Tree = {"kind": kind, "every": self.chance.choice([1, 3, 5])}
-        table |= self._some(0.2, momentum=["mix", "reset"], buffers=["own"], scope=["node"])
+        others = ["elastic", "gossip", "fedaware", "qsparse", "downpour"]
+        kind = self.chance.choice(["average"] * 3 + ["leader"] * 2 + others)
+        config: Tree = {"kind": kind, "every": self.chance.choice([1, 3, 5])}
+        config |= self._some(0.2, momentum=["mix", "reset"], buffers=["own"], scope=["node"])
         if kind == "average":
-            table |= self._some(0.3, pull=[0.5], weights=["inverse_gradient_norm"])
-            table |= self._some(0.3, outer=[{"kind": "slowmo"}, {"kind": "nesterov"}])
-            table |= self._some(0.1, unit=["total_steps"], adapt=["diversity"])
+            config |= self._some(0.3, pull=[0.5], weights=["inverse_gradient_norm"])
+            config |= self._some(0.3, outer=[{"kind": "slowmo"}, {"kind": "nesterov"}])
+            config |= self._some(0.1, unit=["total_steps"], adapt=["diversity"])
         if kind == "leader":
-            table |= self._some(0.3, score=["probe"], drip=[0.01], pull_follows_lr=[True])
-            table |= {"probe_samples": 9} if table.get("score") else {}
+            config |= self._some(0.3, score=["probe"], drip=[0.01], pull_follows_lr=[True])
+            config |= {"probe_samples": 9} if config.get("score") else {}
         if kind in ("leader", "elastic"):
-            table |= self._some(0.2, asynchronous=[True])
+            config |= self._some(0.2, asynchronous=[True])
         if kind == "gossip":
-            table |= self._some(0.5, graph=["ring", "full"], order=["after"], measure_every=[3])
+            config |= self._some(0.5, graph=["ring", "full"], order=["after"], measure_every=[3])
         if kind == "qsparse":
-            table |= {"density": 0.2}
-        return table
+            config |= {"density": 0.2}
+        return config
 
 
 def train(
     draw: Draw, tree: Tree, out: Path, stop_at: int = 0
 ) -> tuple[bool, list[dict[str, Tensor]]]:
-    """Start or continue a run; whether it is complete, and each rank's parameters and buffers."""
+    """Start or resume a run; return its completion and each rank's parameters and buffers."""
     loaded = from_mapping(deepcopy(tree))
 
     def body(comm: Any) -> tuple[bool, dict[str, Tensor]]:
@@ -309,53 +300,55 @@ def train(
             with mock.patch.object(session.keeper.stop, "poll", poll):
                 complete = run_training(session) is None
             session.journal.close()
-            held = {n: p.tensor.clone() for n, p in session.flat.state().tensors.items()}
-        return complete, held
+            state = {n: p.tensor.clone() for n, p in session.flat.state().tensors.items()}
+        return complete, state
 
     nodes = [rank // draw.per_node for rank in range(draw.ranks)]
     results = run_threads(draw.ranks, body, node_of=nodes, only_waits=True)
-    return results[0][0], [held for _, held in results]
+    return results[0][0], [state for _, state in results]
 
 
 def record(run: Path) -> list[tuple[str, int, str]]:
-    """What the steps and evaluations of a run said, but for times: kind, step, the rest."""
-    found = []
+    """Return (kind, step, other fields) of each step and evaluation row, without timing fields."""
+    rows = []
     path = run / "metrics.jsonl"
     for text in path.read_text().splitlines() if path.exists() else ():
         line = json.loads(text)
         if line["kind"] in ("step", "eval"):
             rest = {k: v for k, v in line.items() if not OF_TIME.fullmatch(k)}
-            found.append((line["kind"], line["step"], json.dumps(rest, sort_keys=True)))
-    return found
+            rows.append((line["kind"], line["step"], json.dumps(rest, sort_keys=True)))
+    return rows
 
 
-def differences(whole: Path, parts: Path) -> list[str]:
-    """Where two records differ: the fields of the first lines that do."""
-    first, second = record(whole), record(parts)
+def differences(reference: Path, resumed: Path) -> list[str]:
+    """Describe the first row in which the metrics of two runs differ; [] if they are equal."""
+    first, second = record(reference), record(resumed)
     steps, others = ([line[:2] for line in lines] for lines in (first, second))
     if steps != others:
-        more, less = ([s for s in a if s not in b] for a, b in ((steps, others), (others, steps)))
-        return [f"lines that only the undisturbed run has: {more}, only the other: {less}"]
-    for one, other in zip(first, second, strict=True):
-        if one != other:
-            a, b = json.loads(one[2]), json.loads(other[2])
-            return [f"{one[0]} {one[1]}: {k} {a[k]} != {b[k]}" for k in a if a[k] != b[k]]
+        extra, lacking = (
+            [s for s in a if s not in b] for a, b in ((steps, others), (others, steps))
+        )
+        return [f"lines that only the undisturbed run has: {extra}, only the other: {lacking}"]
+    for row, other in zip(first, second, strict=True):
+        if row != other:
+            a, b = json.loads(row[2]), json.loads(other[2])
+            return [f"{row[0]} {row[1]}: {k} {a[k]} != {b[k]}" for k in a if a[k] != b[k]]
     return []
 
 
 def remedied(tree: Tree, refusal: str) -> Tree | None:
-    """The configuration as a refusal says it can run; None: it names no way that is known here."""
+    """Return the configuration changed as its error message suggests; None if that is unknown."""
     changed = deepcopy(tree)
-    more = r"batch\.(batch_global|batch_min|micro_batch) = .*?set it to (\d+) or more"
-    if found := re.search(more, refusal):
-        changed["batch"][found[1]] = int(found[2])
-        changed["batch"]["batch_global"] = max(changed["batch"]["batch_global"], int(found[2]))
+    pattern = r"batch\.(batch_global|batch_min|micro_batch) = .*?set it to (\d+) or more"
+    if match := re.search(pattern, refusal):
+        changed["batch"][match[1]] = int(match[2])
+        changed["batch"]["batch_global"] = max(changed["batch"]["batch_global"], int(match[2]))
     elif re.search(r'data\.partition .*(set data\.partition =|use .* or) "iid"', refusal):
         changed["data"].pop("alpha", None)
         changed["data"]["partition"] = "iid"
-    elif found := re.search(r'set (batch\.measure|train\.dtype) = "(\w+)"', refusal):
-        table, _, key = found[1].partition(".")
-        changed[table][key] = found[2]
+    elif match := re.search(r'set (batch\.measure|train\.dtype) = "(\w+)"', refusal):
+        section, _, key = match[1].partition(".")
+        changed[section][key] = match[2]
         if 'another lr.kind than "adascale"' in refusal and changed["lr"]["kind"] == "adascale":
             changed["lr"]["kind"] = "linear"
     elif "widen the last one's scope" in refusal or "Use a wider scope" in refusal:
@@ -366,11 +359,11 @@ def remedied(tree: Tree, refusal: str) -> Tree | None:
 
 
 def one(draw: Draw, folder: Path) -> dict[str, Any]:
-    """Train a draw, undisturbed and disturbed; what was found."""
+    """Train a configuration with and without an interruption, and return the verdict."""
     tree = draw.tree
     for refusals in range(4):
         try:
-            complete, whole = train(draw, tree, folder / f"whole-{refusals}")
+            complete, reference = train(draw, tree, folder / f"whole-{refusals}")
             break
         except RankError as error:
             cause = error.__cause__
@@ -387,33 +380,32 @@ def one(draw: Draw, folder: Path) -> dict[str, Any]:
     losses = [json.loads(rest)["loss"] for *_, rest in record(folder / f"whole-{refusals}")]
     if not complete or not all(math.isfinite(loss or 0.0) for loss in losses):
         return after | {"found": "no finite end"}
-    first, parts = train(draw, tree, folder / "parts", draw.stop_at)
+    first, resumed = train(draw, tree, folder / "parts", draw.stop_at)
     if not first:
-        complete, parts = train(draw, tree, folder / "parts")
+        complete, resumed = train(draw, tree, folder / "parts")
     if not complete:
         return after | {"found": "not complete after a stop"}
     if draw.clocked:
         return after | {"found": "ended"}
-    for rank, (a, b) in enumerate(zip(whole, parts, strict=True)):
+    for rank, (a, b) in enumerate(zip(reference, resumed, strict=True)):
         unequal = [n for n in a if not torch.equal(a[n].nan_to_num(7.7), b[n].nan_to_num(7.7))]
         if unequal:
             return after | {"found": "other parameters", "said": f"rank {rank}: {unequal}"}
-    said = differences(folder / f"whole-{refusals}", folder / "parts")
-    if said:
-        return after | {"found": "another record", "said": "; ".join(said)[:2000]}
+    if diffs := differences(folder / f"whole-{refusals}", folder / "parts"):
+        return after | {"found": "another record", "said": "; ".join(diffs)[:2000]}
     return after | {"found": "equal" if not first else "equal, over before the stop"}
 
 
-def alone(seed: int, number: int, answers: Any) -> None:
-    """In a process of its own: one draw."""
+def alone(seed: int, number: int, pipe: Any) -> None:
+    """Run one trial with its output silenced, and send the result through a pipe."""
     torch.set_num_threads(1)
     began_s = time.monotonic()
     draw = Draw(seed, number)
     with (
         tempfile.TemporaryDirectory(prefix="configuration.") as name,
-        (Path(name) / "said").open("w") as said,
-        contextlib.redirect_stdout(said),
-        contextlib.redirect_stderr(said),
+        (Path(name) / "said").open("w") as log,
+        contextlib.redirect_stdout(log),
+        contextlib.redirect_stderr(log),
     ):
         try:
             result = one(draw, Path(name))
@@ -423,26 +415,22 @@ def alone(seed: int, number: int, answers: Any) -> None:
             result = {"found": f"error: {type(root).__name__}", "said": where[-3000:]}
     seconds = round(time.monotonic() - began_s, 2)
     good = result["found"].startswith(("equal", "ended"))
-    shown: Tree = {} if good else {"tree": draw.tree, "stop_at": draw.stop_at}
-    answers.send(
-        {"number": number, "good": good, "redrawn": draw.redrawn, "seconds": seconds}
-        | {"kinds": draw.kinds()}
-        | result
-        | shown
-    )
+    summary: Tree = {"number": number, "good": good, "redrawn": draw.redrawn, "seconds": seconds}
+    details: Tree = {} if good else {"tree": draw.tree, "stop_at": draw.stop_at}
+    pipe.send(summary | {"kinds": draw.kinds()} | result | details)
 
 
 def forked(seed: int, number: int) -> dict[str, Any]:
-    """The same, in a fork of this process, which has loaded everything."""
+    """Run one trial in a fork of this process, with a timeout, and return its result."""
     context = multiprocessing.get_context("fork")
-    here, there = context.Pipe(duplex=False)
-    child = context.Process(target=alone, args=(seed, number, there))
+    reader, writer = context.Pipe(duplex=False)
+    child = context.Process(target=alone, args=(seed, number, writer))
     child.start()
-    there.close()
+    writer.close()
     result: dict[str, Any] = {"number": number, "good": False, "found": "no answer", "kinds": {}}
     try:
-        if here.poll(LIMIT_S):
-            result = here.recv()
+        if reader.poll(LIMIT_S):
+            result = reader.recv()
     except EOFError:
         result["found"] = "the process died"
     if child.is_alive():
@@ -452,11 +440,11 @@ def forked(seed: int, number: int) -> dict[str, Any]:
 
 
 def table(results: list[dict[str, Any]]) -> str:
-    """What was drawn and what was found."""
-    found = collections.Counter(result["found"] for result in results)
+    """Format the number of trials by verdict and by sampled configuration kind."""
+    verdicts = collections.Counter(result["found"] for result in results)
     refused = sum(bool(result.get("refusals")) for result in results)
     lines = [f"{len(results)} configurations", ""]
-    lines += [f"{count:5}  {what}" for what, count in found.most_common()]
+    lines += [f"{count:5}  {verdict}" for verdict, count in verdicts.most_common()]
     lines += [f"{refused:5}  of them refused at first, and then trained as the refusal said", ""]
     for name in results[0]["kinds"]:
         kinds = collections.Counter(result["kinds"].get(name) for result in results)
@@ -465,14 +453,14 @@ def table(results: list[dict[str, Any]]) -> str:
 
 
 def main() -> None:
-    """Draw, train, compare, and keep the record."""
+    """Run the trials, print a summary, and optionally write the results as JSON."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--count", type=int, default=300)
     parser.add_argument("--first", type=int, default=0, help="number of the first draw")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--beside", type=int, default=2, help="how many at a time")
     parser.add_argument("--only", type=int, help="this draw alone; its configuration is shown")
-    parser.add_argument("--out", type=Path, help="JSON file for the record")
+    parser.add_argument("--out", type=Path, help="JSON file for the results")
     args = parser.parse_args()
     if args.only is not None:
         print(json.dumps(Draw(args.seed, args.only).tree, indent=1))
@@ -484,8 +472,8 @@ def main() -> None:
         for result in pool.map(lambda number: forked(args.seed, number), numbers):
             results.append(result)
             if not result["good"]:
-                said = f"{result['found']}: {result.get('said', '')}"
-                print(f"draw {result['number']}: {said}", flush=True)
+                message = f"{result['found']}: {result.get('said', '')}"
+                print(f"draw {result['number']}: {message}", flush=True)
     print(table(results))
     if args.out:
         record = {"machine": describe_machine(), "seed": args.seed, "results": results}

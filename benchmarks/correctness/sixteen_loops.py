@@ -1,13 +1,14 @@
-"""Sixteen loops after public scripts, through each door into a loop of one's own.
+"""Tests sixteen custom training loops, modelled on public scripts, with three sync modes.
 
-    python -m benchmarks.correctness.sixteen_loops [--loops mnist vae ...] [--doors dense ...] [--ranks 1 2 3]
+    python -m benchmarks.correctness.sixteen_loops [--loops mnist vae ...] [--modes dense ...]
+        [--ranks 1 2 3]
 
-Ranks are threads. Each loop of `benchmarks/loops` runs on each number of ranks as a whole, and once
-more in two parts: it is stopped in the middle and started again. A cell of the table is good where
-all ranks end with equal weights, the parts have the losses of the whole and end with its bits, and
-the run folder has a record and no warning. For `dense` it says how far the weights are from those
-of one process without hpctrain: the largest difference over the largest value of a tensor, in
-float64 and without noise. What a door cannot do it refuses: its words stand below the table.
+Ranks are threads. Each loop of `loops/` runs at each world size without interruption, and again
+with a stop in the middle and a resume. A cell of the table is good if all ranks end with equal
+weights, the resumed run has the same losses and bitwise identical weights, and the run folder has
+metrics and no warning. For `dense`, the cell shows the distance from the weights of one process
+without hpctrain: the largest difference relative to a tensor's largest value, in float64 and
+without noise. If a mode rejects a loop, the message is printed below the table.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ import argparse
 import inspect
 import json
 import re
-import sys
 import tempfile
 import warnings
 from collections.abc import Callable, Iterator
@@ -68,17 +68,17 @@ def topk(model: nn.Module, optimizer: Any = None, *, comm: Communicator, **optio
 
 
 def reconcile(model: nn.Module, optimizer: Any = None, *, comm: Communicator, **_: Any) -> Any:
-    """Replicas have losses and batch normalisation of their own: no option is about them."""
+    """Use periodic model averaging, ignoring the options: loss and batch norm are per replica."""
     return hpctrain.reconcile(model, optimizer, Average(every=3), comm=comm)
 
 
 DOORS = {"dense": dense, "topk": topk, "reconcile": reconcile}
 ASKED_AFTER = {"dense": 17, "topk": 17, "reconcile": 2}
-"""So many losses; replicas hear of a request up to 32 steps later."""
+"""Number of losses after which a stop is requested; replicas react up to 32 steps later."""
 
 
 class OneProcess:
-    """What `hpctrain` is to a loop that runs without: it has the order of the data alone."""
+    """A stand-in for the `hpctrain` module in one process, which keeps only the data order."""
 
     def __init__(self, comm: Communicator) -> None:
         self.share = partial(hpctrain.share, comm=comm)
@@ -99,20 +99,20 @@ class OneProcess:
 
 
 class Ranks:
-    """What it is on several ranks, with one of the doors behind `attach`.
+    """A stand-in for the `hpctrain` module on one of several ranks, with a selectable sync mode.
 
     Args:
         comm: The ranks.
-        door: Its name.
+        mode: The key in `MODES` that `attach` uses.
         out: The run folder.
-        stops: Whether the loop is asked to stop in the middle.
+        stops: Request a stop in the middle of the loop.
     """
 
-    def __init__(self, comm: Communicator, door: str, out: Path, *, stops: bool) -> None:
+    def __init__(self, comm: Communicator, mode: str, out: Path, *, stops: bool) -> None:
         self.share = partial(hpctrain.share, comm=comm)
         self.rank, self.size = (lambda: comm.rank), (lambda: comm.size)
-        self._comm, self._door, self._out = comm, DOORS[door], out
-        self._stops_after = ASKED_AFTER[door] if stops else -1
+        self._comm, self._door, self._out = comm, DOORS[mode], out
+        self._stops_after = ASKED_AFTER[mode] if stops else -1
         self.syncs: list[Any] = []
         self.losses: list[float] = []
 
@@ -135,24 +135,23 @@ Trained = list[Tensor]
 
 
 def trained(models: list[nn.Module]) -> Trained:
-    """Copies of all that training changes."""
-    found = [tensor for one in models for tensor in (*one.parameters(), *one.buffers())]
-    return [tensor.detach().clone() for tensor in found]
+    """Return copies of all parameters and buffers of the models."""
+    return [t.detach().clone() for model in models for t in (*model.parameters(), *model.buffers())]
 
 
 def run(
-    loop: Loop, door: str, ranks: int, out: Path, *, noise: float = 1.0, stops: bool = False
+    loop: Loop, mode: str, ranks: int, out: Path, *, noise: float = 1.0, stops: bool = False
 ) -> list[tuple[list[float], Trained]]:
-    """Of every rank its losses and what it trained, which is nothing where it was stopped."""
-    here: list[tuple[list[float], Trained]] = [([], [])] * ranks
+    """Run a loop on threads; return each rank's losses and weights (no weights if it stopped)."""
+    results: list[tuple[list[float], Trained]] = [([], [])] * ranks
 
     def rank_program(comm: Communicator) -> None:
-        script = Ranks(comm, door, out, stops=stops)
-        here[comm.rank] = script.losses, []
+        script = Ranks(comm, mode, out, stops=stops)
+        results[comm.rank] = script.losses, []
         models = loop(script, noise)
         for sync in script.syncs:
             sync.join()
-        here[comm.rank][1].extend(trained(models))
+        results[comm.rank][1].extend(trained(models))
 
     try:
         run_threads(ranks, rank_program, only_waits=True)
@@ -161,47 +160,47 @@ def run(
         assert cause is not None
         if not isinstance(cause, SystemExit) or cause.code != EXIT_STOPPED:
             raise cause from None
-    return here
+    return results
 
 
 def distance(loop: Loop, ranks: int, folder: Path) -> float:
-    """Of the weights from those of one process."""
+    """Return the largest relative difference between distributed and single-process weights."""
     with in_dtype(torch.float64):
-        ((_, found), *_) = run(loop, "dense", ranks, folder / "quiet", noise=0.0)
-        (alone,) = run_threads(1, lambda comm: trained(loop(OneProcess(comm), 0.0)))
+        ((_, actual), *_) = run(loop, "dense", ranks, folder / "quiet", noise=0.0)
+        (expected,) = run_threads(1, lambda comm: trained(loop(OneProcess(comm), 0.0)))
     return max(
-        float((one - other).abs().max() / other.abs().max().clamp(min=1e-30))
-        for one, other in zip(found, alone, strict=True)
+        float((a - b).abs().max() / b.abs().max().clamp(min=1e-30))
+        for a, b in zip(actual, expected, strict=True)
     )
 
 
-def faults(loop: Loop, door: str, ranks: int, folder: Path) -> list[str]:
-    """What is wrong where the loop runs as a whole, and stopped and started again.
+def faults(loop: Loop, mode: str, ranks: int, folder: Path) -> list[str]:
+    """Run a loop with and without a stop and resume, and return the problems found.
 
     Raises:
-        UsageError: the door refuses it.
+        UsageError: The sync mode rejects the loop.
     """
-    whole = run(loop, door, ranks, folder / "whole")
-    first = run(loop, door, ranks, folder / "parts", stops=True)
-    rest = run(loop, door, ranks, folder / "parts")
-    found = []
-    if not all(equal(weights, whole[0][1]) for _, weights in whole):
-        found.append("ranks differ")
+    reference = run(loop, mode, ranks, folder / "whole")
+    first = run(loop, mode, ranks, folder / "parts", stops=True)
+    rest = run(loop, mode, ranks, folder / "parts")
+    problems = []
+    if not all(equal(weights, reference[0][1]) for _, weights in reference):
+        problems.append("ranks differ")
     if any(weights for _, weights in first):
-        found.append("not stopped")
-    for (losses, weights), (before, _), (after, again) in zip(whole, first, rest, strict=True):
+        problems.append("not stopped")
+    for (losses, weights), (before, _), (after, again) in zip(reference, first, rest, strict=True):
         if before + after != losses or not equal(again, weights):
-            found.append("goes on otherwise")
+            problems.append("resumed run differs")
             break
-    record = (folder / "whole" / "metrics.jsonl").read_text().splitlines()
-    if not any(line["kind"] == "step" and line["loss"] for line in map(json.loads, record)):
-        found.append("no record")
-    found += [f"warning: {text}" for _, text in read_warnings(folder / "parts")]
-    return found
+    rows = (folder / "whole" / "metrics.jsonl").read_text().splitlines()
+    if not any(line["kind"] == "step" and line["loss"] for line in map(json.loads, rows)):
+        problems.append("no metrics")
+    problems += [f"warning: {text}" for _, text in read_warnings(folder / "parts")]
+    return problems
 
 
-def equal(one: Trained, other: Trained) -> bool:
-    return len(one) == len(other) > 0 and all(map(torch.equal, one, other))
+def equal(first: Trained, second: Trained) -> bool:
+    return len(first) == len(second) > 0 and all(map(torch.equal, first, second))
 
 
 @contextmanager
@@ -215,46 +214,45 @@ def in_dtype(dtype: torch.dtype) -> Iterator[None]:
 
 
 def lines(loop: Loop) -> int:
-    """Of the loop, those with hpctrain in them."""
+    """Return the number of lines in a loop's source that use hpctrain."""
     return len(re.findall(r"^.*\b(?:hpctrain\.|syncs?\b).*$", inspect.getsource(loop), re.M))
 
 
-def cell(loop: Loop, door: str, ranks: int, refusals: dict[str, str]) -> str:
-    """One of the table, for people."""
+def cell(loop: Loop, mode: str, ranks: int, refusals: dict[str, str]) -> str:
+    """Test one loop with one sync mode and world size, and return the text of its table cell."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         try:
-            found = faults(loop, door, ranks, folder)
+            problems = faults(loop, mode, ranks, folder)
         except UsageError as error:
-            refusals[f"{loop.__name__}, {door}"] = str(error)
+            refusals[f"{loop.__name__}, {mode}"] = str(error)
             return "refused"
-        if found:
-            return ", ".join(found)
-        return f"{distance(loop, ranks, folder):.0e}" if door == "dense" else "good"
+        if problems:
+            return ", ".join(problems)
+        return f"{distance(loop, ranks, folder):.0e}" if mode == "dense" else "good"
 
 
 def main() -> None:
-    """Print the table."""
+    """Print the table of results for all loops, sync modes and world sizes."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--loops", nargs="+", default=[loop.__name__ for loop in LOOPS])
-    parser.add_argument("--doors", nargs="+", default=list(DOORS), choices=list(DOORS))
+    parser.add_argument("--modes", nargs="+", default=list(DOORS), choices=list(DOORS))
     parser.add_argument("--ranks", nargs="+", type=int, default=[1, 2, 3])
     args = parser.parse_args()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
-    columns = [(door, ranks) for door in args.doors for ranks in args.ranks]
-    print("| loop | lines |", " | ".join(f"{door} {ranks}" for door, ranks in columns), "|")
+    columns = [(mode, ranks) for mode in args.modes for ranks in args.ranks]
+    print("| loop | lines |", " | ".join(f"{mode} {ranks}" for mode, ranks in columns), "|")
     print("|---" * (2 + len(columns)) + "|")
     refusals: dict[str, str] = {}
     for loop in LOOPS:
         if loop.__name__ in args.loops:
             print(f"| {loop.__name__} | {lines(loop)} |", end="", flush=True)
-            for door, ranks in columns:
-                print(f" {cell(loop, door, ranks, refusals)} |", end="", flush=True)
+            for mode, ranks in columns:
+                print(f" {cell(loop, mode, ranks, refusals)} |", end="", flush=True)
             print()
-    for where, words in refusals.items():
-        print(f"\n{where}: {words}")
-    sys.stdout.flush()
+    for case, message in refusals.items():
+        print(f"\n{case}: {message}")
 
 
 if __name__ == "__main__":

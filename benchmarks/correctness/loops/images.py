@@ -1,4 +1,4 @@
-"""Loops that learn from images, and one that learns from pairs of them."""
+"""Example training loops for image models: CNN, VAE, Siamese, U-Net, diffusion and SWA."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 
 def pictures(count: int, size: int = 6) -> tuple[Tensor, Tensor]:
-    """(count, 1, size, size) between 0 and 1, and which of three stripes each shows."""
+    """Return images (count, 1, size, size) from 0 to 1, and which of three stripes each shows."""
     labels = torch.arange(count) % 3
     images = 0.4 * torch.rand(count, 1, size, size)
     for image, label in zip(images, labels.tolist(), strict=True):
@@ -22,7 +22,7 @@ def pictures(count: int, size: int = 6) -> tuple[Tensor, Tensor]:
 
 
 def mnist(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """pytorch/examples, mnist: dropout, a schedule, an evaluation after each epoch."""
+    """Train a CNN as in pytorch/examples, mnist: dropout, a scheduler and per-epoch evaluation."""
     torch.manual_seed(1)
     train_set, test_set = TensorDataset(*pictures(70)), TensorDataset(*pictures(30))
     train_loader = DataLoader(train_set, batch_size=16, shuffle=True)
@@ -82,7 +82,7 @@ class VAE(nn.Module):
 
 
 def vae(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """pytorch/examples, vae: the loss is a sum over the batch."""
+    """Train a VAE as in pytorch/examples, vae, whose loss is a sum over the batch."""
     torch.manual_seed(1)
     loader = DataLoader(TensorDataset(pictures(70)[0]), batch_size=16, shuffle=True)
     model = VAE(noise)
@@ -94,8 +94,8 @@ def vae(hpctrain: Any, noise: float) -> list[nn.Module]:
     for _ in sync.epochs(6):
         for (data,) in loader:
             optimizer.zero_grad()
-            found, mean, log_variance = model(data)
-            likelihood = F.binary_cross_entropy(found, data.flatten(1), reduction="sum")
+            decoded, mean, log_variance = model(data)
+            likelihood = F.binary_cross_entropy(decoded, data.flatten(1), reduction="sum")
             divergence = -0.5 * torch.sum(1 + log_variance - mean.pow(2) - log_variance.exp())
             loss = likelihood + divergence
             loss.backward()
@@ -105,7 +105,7 @@ def vae(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 class Layer(nn.Linear):
-    """Learns by itself that good inputs give a large output, and bad ones a small one."""
+    """A layer with its own optimizer that learns large outputs for positive inputs only."""
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__(inputs, outputs)
@@ -124,7 +124,7 @@ class Layer(nn.Linear):
 
 
 def forward_forward(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """pytorch/examples, mnist_forward_forward: one layer after the other, each on all data."""
+    """Train layer by layer on the full batch, as in pytorch/examples, mnist_forward_forward."""
     torch.manual_seed(1)
     images, labels = pictures(36)
     images, wrong = images.flatten(1), (labels + torch.randint(1, 3, (36,))) % 3
@@ -142,7 +142,7 @@ def forward_forward(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 class Pairs(Dataset[tuple[Tensor, Tensor, Tensor]]):
-    """Every image beside one of the same kind or of another, which is drawn anew each time."""
+    """A dataset that pairs each image with a random one of the same or of another class."""
 
     def __init__(self, images: Tensor, labels: Tensor) -> None:
         self.images, self.labels = images, labels.tolist()
@@ -158,23 +158,23 @@ class Pairs(Dataset[tuple[Tensor, Tensor, Tensor]]):
 
 
 def siamese(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """pytorch/examples, siamese_network: the data set draws the pairs."""
+    """Train as in pytorch/examples, siamese_network, whose dataset samples random pairs."""
     torch.manual_seed(1)
     random.seed(1)
     loader = DataLoader(Pairs(*pictures(52)), batch_size=12, shuffle=True)
-    see = nn.Sequential(nn.Conv2d(1, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(64, 8))
-    judge = nn.Sequential(nn.Linear(16, 8), nn.ReLU(), nn.Linear(8, 1), nn.Sigmoid())
-    model = nn.ModuleDict({"see": see, "judge": judge})
+    encoder = nn.Sequential(nn.Conv2d(1, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(64, 8))
+    head = nn.Sequential(nn.Linear(16, 8), nn.ReLU(), nn.Linear(8, 1), nn.Sigmoid())
+    model = nn.ModuleDict({"encoder": encoder, "head": head})
     optimizer = optim.Adadelta(model.parameters(), lr=1.0)
     scheduler = optim.lr_scheduler.StepLR(optimizer, step_size=1, gamma=0.7)
     loader = hpctrain.share(loader)
     sync = hpctrain.attach(model, optimizer)
     sync.track(loader=loader, scheduler=scheduler)
     for _ in sync.epochs(6):
-        for one, other, alike in loader:
+        for first, second, alike in loader:
             optimizer.zero_grad()
-            found = judge(torch.cat([see(one), see(other)], 1)).squeeze(1)
-            loss = F.binary_cross_entropy(found, alike)
+            score = head(torch.cat([encoder(first), encoder(second)], 1)).squeeze(1)
+            loss = F.binary_cross_entropy(score, alike)
             loss.backward()
             optimizer.step()
             sync.record(loss=loss)
@@ -203,14 +203,14 @@ class UNet(nn.Module):
         return self.out(self.end(torch.cat([x, self.up(low)], 1)))
 
 
-def dice(found: Tensor, masks: Tensor) -> Tensor:
-    """How well each image's mask is met, from 0 to 1."""
-    shown, masks = found.softmax(1)[:, 1], masks.to(found)
-    return (2 * (shown * masks).sum((1, 2)) + 1) / ((shown + masks).sum((1, 2)) + 1)
+def dice(logits: Tensor, masks: Tensor) -> Tensor:
+    """Return the Dice score, from 0 to 1, of each image's predicted mask."""
+    probs, masks = logits.softmax(1)[:, 1], masks.to(logits)
+    return (2 * (probs * masks).sum((1, 2)) + 1) / ((probs + masks).sum((1, 2)) + 1)
 
 
 def unet(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """milesial/Pytorch-UNet: batch normalisation, and a schedule that looks within the epoch."""
+    """Train as in milesial/Pytorch-UNet: batch normalization, and scheduler steps mid-epoch."""
     torch.manual_seed(0)
     images = pictures(46)[0]
     data = TensorDataset(images, (images[:, 0] > 0.45).long())
@@ -226,8 +226,8 @@ def unet(hpctrain: Any, noise: float) -> list[nn.Module]:
     for _ in sync.epochs(4):
         for number, (image, mask) in enumerate(train_loader, train_loader.first_batch):
             model.train()
-            found = model(image.to(memory_format=torch.channels_last))
-            loss = F.cross_entropy(found, mask) + 1 - dice(found, mask).mean()
+            logits = model(image.to(memory_format=torch.channels_last))
+            loss = F.cross_entropy(logits, mask) + 1 - dice(logits, mask).mean()
             optimizer.zero_grad(set_to_none=True)
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -244,24 +244,24 @@ def unet(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 class Denoiser(nn.Module):
-    """Says which noise is in an image; `stays[t]` of the image is left at time t."""
+    """A diffusion model that predicts the noise in an image; `stays` is the cumulative alpha."""
 
     def __init__(self, noise: float) -> None:
         super().__init__()
         self.noise = noise
         self.register_buffer("stays", torch.linspace(0.99, 0.05, 20))
-        self.time, self.see = nn.Embedding(20, 8), nn.Conv2d(1, 8, 3, padding=1)
-        self.say = nn.Conv2d(8, 1, 3, padding=1)
+        self.time, self.conv_in = nn.Embedding(20, 8), nn.Conv2d(1, 8, 3, padding=1)
+        self.conv_out = nn.Conv2d(8, 1, 3, padding=1)
 
     def forward(self, images: Tensor) -> Tensor:
         time = torch.randint(0, 20, (len(images),))
         noise = torch.randn_like(images)
-        if not self.noise:  # some that follow from the image
+        if not self.noise:  # a deterministic function of the image
             time, noise = (images.sum((1, 2, 3)) * 1e3).long() % 20, (images * 99).sin()
         stays = self.stays[time][:, None, None, None]
         mixed = stays.sqrt() * images + (1 - stays).sqrt() * noise
-        hidden = F.silu(self.see(mixed) + self.time(time)[:, :, None, None])
-        return F.mse_loss(self.say(hidden), noise)
+        hidden = F.silu(self.conv_in(mixed) + self.time(time)[:, :, None, None])
+        return F.mse_loss(self.conv_out(hidden), noise)
 
 
 def cycle(loader: Any) -> Any:
@@ -270,7 +270,7 @@ def cycle(loader: Any) -> Any:
 
 
 def diffusion(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """lucidrains/denoising-diffusion-pytorch: an endless loader, and averaged weights."""
+    """Train as in lucidrains/denoising-diffusion-pytorch: an endless loader and a weight EMA."""
     torch.manual_seed(0)
     loader = DataLoader(TensorDataset(pictures(60)[0]), batch_size=12, shuffle=True)
     model = Denoiser(noise)
@@ -294,7 +294,7 @@ def diffusion(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 def swa(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """Stochastic weight averaging as torch's page on optimisers shows it."""
+    """Train with stochastic weight averaging, as in the torch.optim documentation."""
     torch.manual_seed(0)
     loader = DataLoader(TensorDataset(*pictures(70)), batch_size=18, shuffle=True)
     model = nn.Sequential(

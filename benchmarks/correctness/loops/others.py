@@ -1,4 +1,4 @@
-"""Loops of other kinds: a line search, a player, a graph, and learning to learn."""
+"""Example training loops for L-BFGS, reinforcement learning, a graph network and MAML."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from torch.utils.data import DataLoader
 class Sequence(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.one, self.two = nn.LSTMCell(1, 6), nn.LSTMCell(6, 6)
+        self.layer1, self.layer2 = nn.LSTMCell(1, 6), nn.LSTMCell(6, 6)
         self.out = nn.Linear(6, 1)
 
     def forward(self, waves: Tensor) -> Tensor:
         first, second, outputs = None, None, []
         for value in waves.split(1, 1):
-            first = self.one(value, first)
-            second = self.two(first[0], second)
+            first = self.layer1(value, first)
+            second = self.layer2(first[0], second)
             outputs.append(self.out(second[0]))
         return torch.cat(outputs, 1)
 
 
 def time_sequence_prediction(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """pytorch/examples, time_sequence_prediction: L-BFGS on all data at once."""
+    """Train an LSTM with full-batch L-BFGS, as in pytorch/examples, time_sequence_prediction."""
     torch.manual_seed(0)
     waves = torch.sin((torch.arange(12.0) + torch.randint(-20, 20, (12, 1))) / 2)
     waves = waves[hpctrain.rank() :: hpctrain.size()]
@@ -50,7 +50,7 @@ def time_sequence_prediction(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 class Pole:
-    """A pole on a cart that is pushed to the left or right; 1 for each step that it stands."""
+    """A cart-pole environment with a reward of 1 for each step that the pole stays upright."""
 
     def reset(self, seed: int) -> Tensor:
         draw = random.Random(seed)
@@ -79,13 +79,13 @@ class Policy(nn.Module):
 
 
 def play(model: nn.Module, env: Pole, seed: int, noise: float) -> tuple[Tensor, float]:
-    """The loss of an episode, and its reward."""
-    state, chances, values, rewards = env.reset(seed), [], [], []
+    """Play one episode and return its actor-critic loss and its total reward."""
+    state, log_probs, values, rewards = env.reset(seed), [], [], []
     for _ in range(8):
         probabilities, value = model(state)
         drawn = torch.distributions.Categorical(probabilities)
         action = drawn.sample() if noise else probabilities.argmax()
-        chances.append(drawn.log_prob(action))
+        log_probs.append(drawn.log_prob(action))
         values.append(value)
         state, reward, done = env.step(int(action))
         rewards.append(reward)
@@ -95,14 +95,14 @@ def play(model: nn.Module, env: Pole, seed: int, noise: float) -> tuple[Tensor, 
     for reward in reversed(rewards):
         later = reward + 0.99 * later
         returns.insert(0, later)
-    found, value = torch.tensor(returns), torch.stack(values)
-    found = (found - found.mean()) / (found.std() + 1e-8)
-    policy = -torch.stack(chances) * (found - value.detach())
-    return policy.sum() + F.smooth_l1_loss(value, found, reduction="sum"), sum(rewards)
+    scaled, value = torch.tensor(returns), torch.stack(values)
+    scaled = (scaled - scaled.mean()) / (scaled.std() + 1e-8)
+    policy = -torch.stack(log_probs) * (scaled - value.detach())
+    return policy.sum() + F.smooth_l1_loss(value, scaled, reduction="sum"), sum(rewards)
 
 
 def actor_critic(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """pytorch/examples, reinforcement_learning/actor_critic: six episodes make an update."""
+    """Train as in pytorch/examples, actor_critic, with six episodes per update."""
     torch.manual_seed(543)
     model, env = Policy(), Pole()
     optimizer = optim.Adam(model.parameters(), lr=3e-2)
@@ -127,15 +127,19 @@ def actor_critic(hpctrain: Any, noise: float) -> list[nn.Module]:
 class GCN(nn.Module):
     def __init__(self, noise: float) -> None:
         super().__init__()
-        self.one, self.two, self.drop = nn.Linear(8, 12), nn.Linear(12, 3), nn.Dropout(0.5 * noise)
+        self.layer1, self.layer2, self.drop = (
+            nn.Linear(8, 12),
+            nn.Linear(12, 3),
+            nn.Dropout(0.5 * noise),
+        )
 
     def forward(self, features: Tensor, near: Tensor) -> Tensor:
-        hidden = self.drop(F.relu(near @ self.one(features)))
-        return F.log_softmax(near @ self.two(hidden), 1)
+        hidden = self.drop(F.relu(near @ self.layer1(features)))
+        return F.log_softmax(near @ self.layer2(hidden), 1)
 
 
 def gcn(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """pytorch/examples, gcn: every rank has the graph, and the loss of its part of the nodes."""
+    """Train as in pytorch/examples, gcn: each rank has the whole graph and some labels."""
     torch.manual_seed(42)
     labels = torch.arange(40) % 3
     features = F.one_hot(labels, 8) + torch.randn(40, 8)
@@ -158,7 +162,7 @@ def gcn(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 def maml(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """Model-agnostic meta-learning: the loss is differentiated through a step of the learner."""
+    """Train with model-agnostic meta-learning, which differentiates through an inner SGD step."""
     torch.manual_seed(0)
     tasks = torch.stack([torch.rand(30) * 4 + 0.1, torch.rand(30) * math.pi], 1)
     loader = DataLoader(tasks, batch_size=6, shuffle=True)
@@ -173,14 +177,13 @@ def maml(hpctrain: Any, noise: float) -> list[nn.Module]:
             losses = []
             for height, phase in batch:
                 learnt = dict(model.named_parameters())
-                loss = F.mse_loss(
-                    functional_call(model, learnt, near), height * (near + phase).sin()
-                )
+                output = functional_call(model, learnt, near)
+                loss = F.mse_loss(output, height * (near + phase).sin())
                 slopes = torch.autograd.grad(loss, list(learnt.values()), create_graph=True)
                 steps = zip(learnt.items(), slopes, strict=True)
                 learnt = {name: value - 0.05 * slope for (name, value), slope in steps}
-                found = functional_call(model, learnt, far)
-                losses.append(F.mse_loss(found, height * (far + phase).sin()))
+                prediction = functional_call(model, learnt, far)
+                losses.append(F.mse_loss(prediction, height * (far + phase).sin()))
             loss = torch.stack(losses).mean()
             optimizer.zero_grad()
             loss.backward()

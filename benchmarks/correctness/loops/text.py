@@ -1,4 +1,4 @@
-"""Loops that learn from text: recurrent and transformer language models, LoRA, experts."""
+"""Example training loops for language models: LSTM, GPT, LoRA and mixture of experts."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ WORDS = 12
 
 
 def text(count: int) -> Tensor:
-    """(count,) words, of which each follows from the two before, but for one in five."""
-    words = [1, 2]
+    """Return (count,) tokens, each a function of the previous two, except one in five at random."""
+    ids = [1, 2]
     for drawn in torch.randint(5 * WORDS, (count - 2,)).tolist():
-        words.append(drawn % WORDS if drawn < WORDS else (words[-1] + 2 * words[-2]) % WORDS)
-    return torch.tensor(words)
+        ids.append(drawn % WORDS if drawn < WORDS else (ids[-1] + 2 * ids[-2]) % WORDS)
+    return torch.tensor(ids)
 
 
 class RNNModel(nn.Module):
@@ -27,13 +27,13 @@ class RNNModel(nn.Module):
         self.drop, self.encoder = nn.Dropout(0.2 * noise), nn.Embedding(WORDS, 12)
         self.rnn, self.decoder = nn.LSTM(12, 12), nn.Linear(12, WORDS)
 
-    def forward(self, words: Tensor, hidden: Any) -> tuple[Tensor, Any]:
-        found, hidden = self.rnn(self.drop(self.encoder(words)), hidden)
-        return self.decoder(self.drop(found)).flatten(0, 1), hidden
+    def forward(self, ids: Tensor, hidden: Any) -> tuple[Tensor, Any]:
+        output, hidden = self.rnn(self.drop(self.encoder(ids)), hidden)
+        return self.decoder(self.drop(output)).flatten(0, 1), hidden
 
 
 def word_language_model(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """pytorch/examples, word_language_model: columns divided and parameters updated by hand."""
+    """Train an LSTM as in pytorch/examples, word_language_model: manual sharding and updates."""
     torch.manual_seed(1111)
     bptt, columns = 8, text(600).view(12, -1).t()
     columns = columns[:, hpctrain.rank() :: hpctrain.size()]
@@ -46,11 +46,11 @@ def word_language_model(hpctrain: Any, noise: float) -> list[nn.Module]:
         model.train()
         hidden = None
         for start in range(0, len(train) - 1, bptt):
-            words, targets = train[start : start + bptt], train[start + 1 : start + bptt + 1]
+            ids, targets = train[start : start + bptt], train[start + 1 : start + bptt + 1]
             if hidden is not None:
                 hidden = tuple(state.detach() for state in hidden)
             model.zero_grad()
-            output, hidden = model(words, hidden)
+            output, hidden = model(ids, hidden)
             loss = F.cross_entropy(output, targets.flatten())
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.25)
@@ -69,11 +69,11 @@ def word_language_model(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 class Block(nn.Module):
-    """Attention to what came before, then `inner`."""
+    """A transformer block: causal self-attention, followed by `inner` or an MLP."""
 
     def __init__(self, width: int, noise: float, inner: nn.Module | None = None) -> None:
         super().__init__()
-        self.one, self.two = nn.LayerNorm(width), nn.LayerNorm(width)
+        self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
         self.qkv, self.out = nn.Linear(width, 3 * width), nn.Linear(width, width)
         self.inner = inner or nn.Sequential(
             nn.Linear(width, 2 * width), nn.GELU(), nn.Linear(2 * width, width)
@@ -81,31 +81,31 @@ class Block(nn.Module):
         self.drop = nn.Dropout(0.1 * noise)
 
     def forward(self, x: Tensor) -> Tensor:
-        split = self.qkv(self.one(x)).unflatten(2, (3, 2, -1)).permute(2, 0, 3, 1, 4)
-        seen = F.scaled_dot_product_attention(*split, is_causal=True)
-        x = x + self.drop(self.out(seen.transpose(1, 2).flatten(2)))
-        return x + self.drop(self.inner(self.two(x)))
+        split = self.qkv(self.norm1(x)).unflatten(2, (3, 2, -1)).permute(2, 0, 3, 1, 4)
+        attn = F.scaled_dot_product_attention(*split, is_causal=True)
+        x = x + self.drop(self.out(attn.transpose(1, 2).flatten(2)))
+        return x + self.drop(self.inner(self.norm2(x)))
 
 
 class GPT(nn.Module):
-    """Its last layer has the weights of its first."""
+    """A tiny GPT whose output layer is tied to the token embedding."""
 
     def __init__(self, noise: float, inner: nn.Module | None = None, width: int = 16) -> None:
         super().__init__()
-        self.words, self.places = nn.Embedding(WORDS, width), nn.Embedding(16, width)
+        self.tokens, self.places = nn.Embedding(WORDS, width), nn.Embedding(16, width)
         self.blocks = nn.Sequential(Block(width, noise), Block(width, noise, inner))
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, WORDS, bias=False)
-        for table in (self.words, self.places):
+        for table in (self.tokens, self.places):
             nn.init.normal_(table.weight, std=0.1)
-        self.head.weight = self.words.weight
+        self.head.weight = self.tokens.weight
 
-    def forward(self, words: Tensor) -> Tensor:
-        x = self.words(words) + self.places(torch.arange(words.shape[1]))
+    def forward(self, ids: Tensor) -> Tensor:
+        x = self.tokens(ids) + self.places(torch.arange(ids.shape[1]))
         return self.head(self.norm(self.blocks(x)))
 
 
 def nanogpt(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """karpathy/nanoGPT: the next batch is fetched while the device computes."""
+    """Train as in karpathy/nanoGPT, which fetches the next batch while the device computes."""
     torch.manual_seed(1337)
     data, block_size, batch_size = text(500), 12, 12
     model = GPT(noise)
@@ -140,14 +140,14 @@ def nanogpt(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 def pad(samples: list[Tensor]) -> tuple[Tensor, Tensor]:
-    """Words and labels; what only fills up has the label -100."""
-    words = nn.utils.rnn.pad_sequence(samples, batch_first=True)
+    """Pad sequences into a batch of tokens and labels; padding has the label -100."""
+    ids = nn.utils.rnn.pad_sequence(samples, batch_first=True)
     labels = nn.utils.rnn.pad_sequence(samples, batch_first=True, padding_value=-100)
-    return words, labels
+    return ids, labels
 
 
 def padded_gpt2(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """Hugging Face's GPT-2, fine-tuned on texts of different lengths: a mean over words."""
+    """Fine-tune like Hugging Face's GPT-2 on padded texts, with a loss averaged over tokens."""
     torch.manual_seed(42)
     lengths = torch.randint(3, 14, (70,)).tolist()
     texts = list(text(sum(lengths)).split(lengths))
@@ -159,8 +159,8 @@ def padded_gpt2(hpctrain: Any, noise: float) -> list[nn.Module]:
     sync = hpctrain.attach(model, optimizer)
     sync.track(loader=loader, schedule=schedule)
     for _ in sync.epochs(6):
-        for words, labels in loader:
-            logits, labels = model(words)[:, :-1], labels[:, 1:]
+        for ids, labels in loader:
+            logits, labels = model(ids)[:, :-1], labels[:, 1:]
             loss = F.cross_entropy(logits.flatten(0, 1), labels.flatten())
             sync.backward(loss, samples=int((labels != -100).sum()))
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -172,7 +172,7 @@ def padded_gpt2(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 class LoRA(nn.Module):
-    """A frozen layer, and a small change of it that is learnt."""
+    """A frozen linear layer plus a trainable low-rank update."""
 
     def __init__(self, layer: nn.Linear, noise: float, rank: int = 2) -> None:
         super().__init__()
@@ -186,7 +186,7 @@ class LoRA(nn.Module):
 
 
 def lora(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """Adapters as those of huggingface/peft, in a frozen model."""
+    """Train LoRA adapters in a frozen model, as with huggingface/peft."""
     torch.manual_seed(0)
     windows = text(600).unfold(0, 9, 8)[:70]
     loader = DataLoader(windows, batch_size=16, shuffle=True)
@@ -200,8 +200,8 @@ def lora(hpctrain: Any, noise: float) -> list[nn.Module]:
     sync = hpctrain.attach(model, optimizer)
     sync.track(loader=loader)
     for _ in sync.epochs(6):
-        for words in loader:
-            loss = F.cross_entropy(model(words[:, :-1]).flatten(0, 1), words[:, 1:].flatten())
+        for ids in loader:
+            loss = F.cross_entropy(model(ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten())
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
@@ -210,7 +210,7 @@ def lora(hpctrain: Any, noise: float) -> list[nn.Module]:
 
 
 class Experts(nn.Module):
-    """Each word goes to one of three layers, which the router chooses."""
+    """A mixture-of-experts layer that routes each token to one of three linear experts."""
 
     def __init__(self, width: int = 16) -> None:
         super().__init__()
@@ -221,15 +221,15 @@ class Experts(nn.Module):
         logits = self.router(x)
         self.z_loss = logits.logsumexp(2).square().mean()
         weight, chosen = logits.softmax(2).max(2)
-        found = torch.zeros_like(x)
+        output = torch.zeros_like(x)
         for number, expert in enumerate(self.experts):
-            if (here := chosen == number).any():
-                found[here] = F.gelu(expert(x[here])) * weight[here][:, None]
-        return found
+            if (mask := chosen == number).any():
+                output[mask] = F.gelu(expert(x[mask])) * weight[mask][:, None]
+        return output
 
 
 def mixture_of_experts(hpctrain: Any, noise: float) -> list[nn.Module]:
-    """A transformer with experts, which an optimizer of their own updates."""
+    """Train a transformer with experts that have a separate optimizer."""
     torch.manual_seed(0)
     windows = text(600).unfold(0, 9, 8)[:70]
     loader = DataLoader(windows, batch_size=16, shuffle=True)
@@ -242,8 +242,8 @@ def mixture_of_experts(hpctrain: Any, noise: float) -> list[nn.Module]:
     sync = hpctrain.attach(model, optimizer)
     sync.track(loader=loader, of_experts=of_experts)
     for _ in sync.epochs(6):
-        for words in loader:
-            loss = F.cross_entropy(model(words[:, :-1]).flatten(0, 1), words[:, 1:].flatten())
+        for ids in loader:
+            loss = F.cross_entropy(model(ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten())
             optimizer.zero_grad()
             of_experts.zero_grad()
             (loss + 1e-3 * layer.z_loss).backward()

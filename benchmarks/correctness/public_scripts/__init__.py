@@ -1,1 +1,1 @@
-"""Scripts of public repositories with a few lines of hpctrain, which are all that stands here."""
+"""Resume tests on scripts from public repositories; only the added lines are stored here."""

@@ -1,4 +1,4 @@
-"""Scripts of public repositories with hpctrain's lines: stopped and continued, and without a node.
+"""Checks that public training scripts with hpctrain resume exactly after a stop or node loss.
 
     python -m benchmarks.correctness.public_scripts --sources FOLDER [NAME ...]
 
@@ -32,12 +32,12 @@ from tests.cluster.test_slurm import at_once, requeued
 
 HERE = Path(__file__).parent
 LASTS_S = 20.0
-"""Of a training that something is to happen to, at least."""
+"""Minimum duration of a training that is to be interrupted."""
 
 
 @dataclass(frozen=True)
 class Script:
-    """An entry of `scripts.toml`."""
+    """A public script, with the lines that add hpctrain to it; an entry of `scripts.toml`."""
 
     source: str
     command: list[str]
@@ -47,7 +47,7 @@ class Script:
     environment: dict[str, str] = field(default_factory=dict)
 
     def write(self, sources: Path, folder: Path) -> list[str]:
-        """Put its folder, with our lines, into a new one; the command there."""
+        """Extract and patch the script's folder, and return the command that runs it there."""
         (repository, commit), path = self.source.split(), Path(self.command[0])
         tree = f"{commit}:{'' if path.parent == Path() else path.parent}"
         git = ["git", "-C", str(sources / repository.split("/")[1]), "archive", tree]
@@ -65,13 +65,13 @@ class Script:
 
 
 class Training:
-    """A script in a folder of its own."""
+    """One run of a public script in its own folder, with a log of its optimizer updates."""
 
     def __init__(self, script: Script, sources: Path, folder: Path, pause_s: float) -> None:
         self.folder, self.command = folder, script.write(sources, folder)
-        for one in (folder.parents[1] / "materials").iterdir():
-            if not (folder / one.name).exists():
-                (folder / one.name).symlink_to(one)
+        for entry in (folder.parents[1] / "materials").iterdir():
+            if not (folder / entry.name).exists():
+                (folder / entry.name).symlink_to(entry)
         self.updates = folder / "updates"
         self.updates.mkdir()
         self.environment = {
@@ -85,7 +85,7 @@ class Training:
         }
 
     def start(self) -> subprocess.Popen[bytes]:
-        """On this machine."""
+        """Launch the script on two ranks on this machine."""
         run = ["hpctrain", "run", "--ddp", "--out=run", "--", *self.command]
         with (self.folder / "log").open("a") as log:
             return subprocess.Popen(
@@ -94,11 +94,11 @@ class Training:
             )  # fmt: skip
 
     def starts(self, rank: int) -> list[list[str]]:
-        """What the updates of each start have left."""
+        """Return a rank's logged update hashes, as one list per launch."""
         return [file.read_text().splitlines() for file in sorted(self.updates.glob(f"*-{rank}"))]
 
     def reach(self, update: int, runs: Callable[[], bool]) -> None:
-        """Wait until so many are made."""
+        """Wait until the first launch has made the given number of updates."""
         while not self.starts(0) or len(self.starts(0)[0]) < update:
             if not runs():
                 raise RuntimeError(f"ended before update {update}")
@@ -106,7 +106,7 @@ class Training:
 
 
 def stop(training: Training, at: int) -> None:
-    """Ask it to, and continue it."""
+    """Send SIGUSR1 to the training at update `at`, then resume it to the end."""
     job = training.start()
     training.reach(at, lambda: job.poll() is None)
     job.send_signal(signal.SIGUSR1)
@@ -116,7 +116,7 @@ def stop(training: Training, at: int) -> None:
 
 
 def lose_node(training: Training, at: int, slurm: Slurm) -> None:
-    """Submit it, and take the power from one of its nodes; the job is requeued."""
+    """Submit the training to SLURM, kill a node at update `at`, and wait for the requeued job."""
     site = Site(training.folder, slurm)
     site.environment = training.environment
     job = site.submit("--nodes=2", "--time=30m", "--out=run", "--ddp", "--", *training.command)
@@ -132,10 +132,10 @@ def lose_node(training: Training, at: int, slurm: Slurm) -> None:
         raise RuntimeError(f"ended as {state}")
 
 
-def compared(whole: Training, other: Training) -> str:
-    """How the updates of two starts compare with those of one."""
+def compared(baseline: Training, other: Training) -> str:
+    """Compare a resumed run's updates with an uninterrupted run's, and return the verdict."""
     for rank in (1, 0):
-        [expected], (first, last) = whole.starts(rank), other.starts(rank)
+        [expected], (first, last) = baseline.starts(rank), other.starts(rank)
         begins = len(expected) - len(last)
         if expected != expected[:begins] + last or expected[: len(first)] != first:
             return f"DIFFERS on rank {rank}"
@@ -145,27 +145,27 @@ def compared(whole: Training, other: Training) -> str:
 
 
 def measure(script: Script, sources: Path, folder: Path, slurm: Slurm) -> None:
-    """Print how it fared."""
-    chance = random.Random(script.command[0])
-    whole = Training(script, sources, folder / "whole", 0.0)
-    if code := whole.start().wait():
+    """Run a script uninterrupted, with a stop and with a lost node, and print the comparisons."""
+    rng = random.Random(script.command[0])
+    baseline = Training(script, sources, folder / "whole", 0.0)
+    if code := baseline.start().wait():
         raise RuntimeError(f"ended with {code}")
-    count = len(whole.starts(0)[0])
+    count = len(baseline.starts(0)[0])
     print(f"{folder.name}: {len(script.lines)} lines, {count} updates", flush=True)
     for name in ("stopped", "node lost"):
         training = Training(script, sources, folder / name.split()[0], LASTS_S / count)
-        at = chance.randint(count // 4, count * 3 // 4)
+        at = rng.randint(count // 4, count * 3 // 4)
         if name == "stopped":
             stop(training, at)
         else:
             lose_node(training, at, slurm)
-        print(f"  {name}: {compared(whole, training)}", flush=True)
+        print(f"  {name}: {compared(baseline, training)}", flush=True)
         for _, text in read_warnings(training.folder / "run"):
             print(f"    warning: {text}", flush=True)
 
 
 def main() -> None:
-    """Measure the scripts that are named, or all."""
+    """Check the scripts named on the command line, or all of them."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--sources", type=Path, required=True, help="folder with the clones")
     parser.add_argument("names", nargs="*", metavar="NAME")
@@ -181,9 +181,9 @@ def main() -> None:
                 try:
                     measure(Script(**table[name]), args.sources, folder, slurm)
                 except RuntimeError as error:
-                    logs = sorted(folder.rglob("*log"), key=lambda one: one.stat().st_mtime)
-                    said = logs[-1].read_text(errors="replace")[-2000:] if logs else ""
-                    print(f"  FAILED: {error}\n{said}", flush=True)
+                    logs = sorted(folder.rglob("*log"), key=lambda log: log.stat().st_mtime)
+                    tail = logs[-1].read_text(errors="replace")[-2000:] if logs else ""
+                    print(f"  FAILED: {error}\n{tail}", flush=True)
 
 
 if __name__ == "__main__":

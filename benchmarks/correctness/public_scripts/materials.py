@@ -1,4 +1,4 @@
-"""Small data and models under the names by which the scripts ask for theirs."""
+"""Creates tiny datasets and models under the names that the public scripts load."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ CONFIGS = {
     "wikitext-2-raw-v1": {"train": "texts"},
     "mrpc": {"train": "pairs", "validation": "pairs"},
 }
-"""Of the one data set: splits and their files."""
+"""The configurations of the stand-in dataset, with the file of each split."""
 
 
 def write(folder: Path) -> None:
-    """Fill a folder."""
-    words = [a + b + c for a in "bdfg" for b in "aeiou" for c in "klm"]
+    """Write the stand-in datasets, tokenizers and models into a folder."""
+    vocab = [a + b + c for a in "bdfg" for b in "aeiou" for c in "klm"]
 
     def text(count: int) -> str:
-        return " ".join(random.choices(words, k=count))
+        return " ".join(random.choices(vocab, k=count))
 
     for name in ("data/MNIST/complete", "pets", "texts"):
         (folder / name).mkdir(parents=True)
@@ -54,7 +54,7 @@ def write(folder: Path) -> None:
         colour = (n % 4 * 60, n % 251, n % 97)
         Image.new("RGB", (8, 8), colour).save(folder / f"pets/breed{n % 4}_{n}.jpg")
 
-    numbers = {word: n for n, word in enumerate(["[PAD]", "[UNK]", "[EOS]", *words])}
+    numbers = {word: n for n, word in enumerate(["[PAD]", "[UNK]", "[EOS]", *vocab])}
     rules = tokenizers.Tokenizer(tokenizers.models.WordLevel(numbers, unk_token="[UNK]"))
     rules.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     special = {"pad_token": "[PAD]", "eos_token": "[EOS]"}

@@ -40,10 +40,10 @@ def configured(folder: Path, *, base: float = 0.1, attempt: int = 1, last: int =
 
 
 def script(folder: Path, *arguments: str) -> Path:
-    """A loop of one's own that recorded three times."""
+    """Write the run folder of a custom training loop that logged three steps."""
     folder.mkdir(parents=True)
-    told = {"command": ["train.py", *arguments], "ranks": 2}
-    (folder / "env.json").write_text(json.dumps(told))
+    env = {"command": ["train.py", *arguments], "ranks": 2}
+    (folder / "env.json").write_text(json.dumps(env))
     with Recorder(folder / "metrics.jsonl") as recorder:
         for step in (10, 20, 30):
             recorder.write("step", step, loss=1 / step, step_s=0.5, metrics={"f1": step / 100})
@@ -79,7 +79,7 @@ def test_a_setting_that_changed_is_that_of_the_step(tmp_path):
     assert dict(zip(heads, row, strict=True))["lr.base"] == "0.1 -> 0.01"
 
 
-def test_scripts_are_told_apart_by_their_options(tmp_path):
+def test_scripts_are_distinguished_by_their_options(tmp_path):
     secret = ["--api-key", "s1"]
     script(tmp_path / "a", "--lr", "0.1", "--fast", *secret)
     script(tmp_path / "b", "--lr=0.2", "data", "--api-key", "s2")
@@ -97,8 +97,8 @@ def test_a_loop_that_validates_now_and_then_has_a_row_for_each_time(tmp_path):
     (tmp_path / "a").mkdir()
     with Recorder(tmp_path / "a/metrics.jsonl") as recorder:
         for step in range(1, 7):
-            own = {"norm": float(step)} | ({"f1": step / 10} if step % 3 == 0 else {})
-            recorder.write("step", step, loss=float(step), step_s=0.5, metrics=own)
+            custom = {"norm": float(step)} | ({"f1": step / 10} if step % 3 == 0 else {})
+            recorder.write("step", step, loss=float(step), step_s=0.5, metrics=custom)
     rows = hpctrain.read(tmp_path / "a")
     assert rows == [
         {"run": "a", "step": 3, "seconds": 1.5, "training_loss": 2.0, "norm": 2.0, "f1": 0.3},
@@ -116,7 +116,7 @@ def test_runs_of_releases_are_read_whole():
     assert {row["exchange.kind"] for row in rows} >= {"dense", "topk", "delayed"}
 
 
-def test_runs_of_one_name_are_told_apart(tmp_path):
+def test_runs_with_equal_names_get_distinct_labels(tmp_path):
     runs = [tmp_path / name for name in ("x/my-001", "y/my-001", "y/z")]
     assert names_of(runs) == ["x/my-001", "y/my-001", "z"]
 
@@ -124,9 +124,9 @@ def test_runs_of_one_name_are_told_apart(tmp_path):
 def test_what_is_no_run_is_named(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (configured(Path("runs/a")) / "status.json").touch()
-    for given, told in (("runs/b*", "does not exist; runs nearby: runs/a"), ("x", "runs/a")):
-        with pytest.raises(UsageError, match=told):
-            hpctrain.read(given)
+    for path, message in (("runs/b*", "does not exist; runs nearby: runs/a"), ("x", "runs/a")):
+        with pytest.raises(UsageError, match=message):
+            hpctrain.read(path)
     with pytest.raises(UsageError, match="write evaluation or step"):
         hpctrain.read("runs/*", each="epoch")
 
@@ -137,8 +137,8 @@ def test_the_command_writes_the_same_rows(tmp_path, monkeypatch, capsys):
     Path("runs/new").mkdir()
     rows = hpctrain.read("runs")
     assert run_command_line(["report", *runs, "runs/new", "--json"]) == 0
-    said = capsys.readouterr()
-    assert (json.loads(said.out), said.err) == (
+    captured = capsys.readouterr()
+    assert (json.loads(captured.out), captured.err) == (
         rows,
         "hpctrain: no record yet that can be read: runs/new\n",
     )
@@ -180,7 +180,7 @@ def test_a_table_fits_the_terminal(tmp_path):
         assert "all runs: best loss 0.05, highest f1 0.2, steps 20, samples 160" in " ".join(lines)
 
 
-def test_runs_are_compared_by_a_number_of_ones_own(tmp_path):
+def test_runs_are_compared_by_a_custom_metric(tmp_path):
     histories = load_histories([script(tmp_path / name) for name in ("a", "b")])
     heads, rows = compare(histories, "f1")
     assert (heads[-3], rows[0][-3]) == ("steps to f1 0.3", "30")

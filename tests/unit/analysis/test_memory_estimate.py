@@ -17,21 +17,21 @@ RUN = {
 PARAMETERS_MB = 4e-6 * (64 * 1000 + 1000 + 1000**2 + 1000 + 10 * 1000 + 10)
 
 
-def parts(**more):
-    text = memory_need(from_mapping(RUN | more), 4)[0]
+def parts(**overrides):
+    text = memory_need(from_mapping(RUN | overrides), 4)[0]
     assert "on each of 4 ranks" in text
     return {name: float(mb) for name, mb in re.findall(r"(\w+) ([\d.]+) MB", text)}
 
 
 def test_parts_are_those_of_the_formula():
-    found = parts()
-    assert found["parameters"] == found["gradients"] == pytest.approx(PARAMETERS_MB, abs=0.1)
-    assert found["optimiser"] == pytest.approx(2 * PARAMETERS_MB, abs=0.1)
+    sizes = parts()
+    assert sizes["parameters"] == sizes["gradients"] == pytest.approx(PARAMETERS_MB, abs=0.1)
+    assert sizes["optimiser"] == pytest.approx(2 * PARAMETERS_MB, abs=0.1)
     sharded = parts(optimiser={"kind": "adamw", "sharded": True})
     assert sharded["optimiser"] == pytest.approx(PARAMETERS_MB / 2, abs=0.1)
 
 
-def test_a_run_that_repeats_a_plan_has_its_needs_told_too(tmp_path):
+def test_a_replayed_batch_plan_gets_an_estimate_too(tmp_path):
     (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 32}')
     plan = {"kind": "replay", "plan": str(tmp_path / "plan"), "batch_global": 32}
     assert parts(batch=plan)["parameters"] == pytest.approx(PARAMETERS_MB, abs=0.1)
@@ -42,6 +42,6 @@ def test_missing_data_are_named_as_in_a_run():
         parts(data={"kind": "idx", "folder": "nowhere"})
 
 
-def test_a_model_that_does_not_fit_here_is_told_as_in_a_run():
+def test_an_oversized_model_is_reported_as_in_a_run():
     with pytest.raises(BackendError, match="the memory of the node does not suffice"):
         parts(model={"kind": "mlp", "widths": [10**15]})

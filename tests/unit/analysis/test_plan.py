@@ -1,4 +1,4 @@
-"""`hpctrain plan`: what one rank does as one of many, and what that takes on all their clocks."""
+"""Tests `hpctrain plan`: the traced rank, the cost model and the simulation of all ranks."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ NETWORK = Network(Link(1e-6, 5e9), Link(5e-5, 1.25e8), 2)
 
 
 @pytest.mark.parametrize("name", [*METHODS, *OTHERS])
-def test_a_node_sends_what_it_sends_among_others(name, monkeypatch):
+def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
     """The bytes that four ranks count on two nodes are those that one rank foretells alone."""
     counted: dict[int, list[int]] = {}
 
@@ -58,20 +58,20 @@ def test_a_node_sends_what_it_sends_among_others(name, monkeypatch):
     real = sum(sent[-1] - sent[planner.WARM_UP] for sent in counted.values()) / 2
 
     trace = CallTrace()
-    mirror = Mirror.of_nodes(2, 2, trace)
-    traced, held, _ = planner.try_steps(loaded, mirror, trace)
+    fake = Mirror.of_nodes(2, 2, trace)
+    traced, held_bytes, _ = planner.try_steps(loaded, fake, trace)
     assert replay(traced[:steps], trace.calls, 4, NETWORK).node_bytes == pytest.approx(
         real, rel=0.02
     )
-    assert held > 0
+    assert held_bytes > 0
 
 
 def test_positions_in_its_part_exist_in_every_other():
     """What it takes for another node's message is applied at that node's part."""
-    mirror = Mirror.of_nodes(5, 2, CallTrace())
+    fake = Mirror.of_nodes(5, 2, CallTrace())
     parts, n = Cyclic(1013, 5), 1013
     assert parts.length(0) > parts.length(4)
-    last = np.array([parts.length(mirror.topology.node_of[mirror.rank]) - 1])
+    last = np.array([parts.length(fake.topology.node_of[fake.rank]) - 1])
     assert all(parts.outside(part, last)[0] < n for part in range(5))
 
 
@@ -79,15 +79,15 @@ def event(call: int, begins: bool, thread: int, at_s: float) -> Event:
     return Event(call, begins, thread, at_s, at_s)
 
 
-def test_what_runs_beside_backward_is_hidden_and_the_rest_is_waited_for():
+def test_only_communication_that_outlasts_backward_adds_time():
     everyone = Groups(np.zeros(2, np.intp), np.arange(2))
     # A sum of 1.25 MB takes 10 ms at 1 Gbit/s, and two latencies.
     calls = [Call("sum", 1_250_000, everyone)] * 2
     step_s = 0.010 + 2 * 5e-5
 
-    def took(*asked_s: float) -> float:
-        events = [event(n, True, 7, at_s) for n, at_s in enumerate(asked_s)]
-        events += [event(n, False, 1, 0.1) for n in range(len(asked_s))]
+    def took(*starts_s: float) -> float:
+        events = [event(n, True, 7, at_s) for n, at_s in enumerate(starts_s)]
+        events += [event(n, False, 1, 0.1) for n in range(len(starts_s))]
         step = TracedStep(events, 1, 0.0, 0.1)
         return replay([step], calls, 2, NETWORK).seconds
 
@@ -100,8 +100,10 @@ def test_many_ranks_wait_for_the_slowest():
     def took(ranks: int) -> float:
         everyone = Groups(np.zeros(ranks, np.intp), np.arange(ranks))
         steps = [
-            TracedStep([event(n, True, 1, own_s), event(n, False, 1, own_s)], 1, 0.0, own_s)
-            for n, own_s in enumerate([0.1, 0.1, 0.11, 0.09] * 5)
+            TracedStep(
+                [event(n, True, 1, compute_s), event(n, False, 1, compute_s)], 1, 0.0, compute_s
+            )
+            for n, compute_s in enumerate([0.1, 0.1, 0.11, 0.09] * 5)
         ]
         network = Network(Link(0.0, 1e12), Link(0.0, 1e12), 1)
         return replay(steps, [Call("barrier", 0, everyone)] * 20, ranks, network).seconds
@@ -137,35 +139,35 @@ def test_groups_are_cut_as_communicators_are():
 def test_steps_of_the_whole_run(length, noise, steps, monkeypatch):
     """An epoch of 1,438 samples has 23 steps of 64 or 6 of 256, its short last one with them.
 
-    Noise asks for (B_S + B) / (B_S + first) times the samples, however the length is given.
+    Noise requires (B_S + B) / (B_S + first) times the samples, however the length is given.
     """
     monkeypatch.setattr(planner, "METHODS", {})
-    question = planner.Question([1], 1, [64, 256], noise)
+    request = planner.Question([1], 1, [64, 256], noise)
     settings = ["model.kind=mlp", "model.widths=[8]", length]
-    found = planner.forecasts(None, settings, question, NETWORK, print)
-    assert [one.run_s / one.step_s for one in found] == pytest.approx(steps)
+    result = planner.forecasts(None, settings, request, NETWORK, print)
+    assert [forecast.run_s / forecast.step_s for forecast in result] == pytest.approx(steps)
 
 
 @pytest.mark.parametrize("kind", ["adabatch", "replay"])
-def test_the_batch_that_was_asked_for_is_tried_whatever_the_policy(kind, monkeypatch, tmp_path):
-    taken = []
+def test_the_requested_batch_size_overrides_the_policy(kind, monkeypatch, tmp_path):
+    sizes = []
 
     def noting(session, batch, *step):
-        taken.append(batch.batch_global)
+        sizes.append(batch.batch_global)
         return take_step(session, batch, *step)
 
     take_step = planner.take_step
     monkeypatch.setattr(planner, "take_step", noting)
     monkeypatch.setattr(planner, "METHODS", {})
     (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 64}')
-    more = {"adabatch": "batch_max=128", "replay": f'plan="{tmp_path}/plan"'}[kind]
-    settings = ["model.kind=mlp", f'batch={{kind="{kind}",batch_global=64,{more}}}']
-    question = planner.Question([1], 1, [512])
-    assert len(list(planner.forecasts(None, settings, question, NETWORK, print))) == 1
-    assert set(taken) == {512, 1438 % 512}
+    extra = {"adabatch": "batch_max=128", "replay": f'plan="{tmp_path}/plan"'}[kind]
+    settings = ["model.kind=mlp", f'batch={{kind="{kind}",batch_global=64,{extra}}}']
+    request = planner.Question([1], 1, [512])
+    assert len(list(planner.forecasts(None, settings, request, NETWORK, print))) == 1
+    assert set(sizes) == {512, 1438 % 512}
 
 
-def test_links_as_people_give_them(tmp_path):
+def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
     assert parse_link("25gbit,2us").between == Link(2e-6, 25e9 / 8)
     assert parse_link("100 Mbit").between.bytes_per_s == 12.5e6
     for wrong in ("25", "gbit", "25gbit,fast", "0gbit", "25gbit,2ms"):
@@ -175,9 +177,9 @@ def test_links_as_people_give_them(tmp_path):
     seconds = {"8": 1e-4, str(1 << 20): 0.01, str(4 << 20): 0.04}
     finding = {"check": "allreduce_cross", "values": {"ranks": 2, "seconds": seconds}}
     file.write_text(json.dumps({"nodes": 2, "findings": [finding]}))
-    found = read_doctor(file)
-    assert (found.nodes, found.between.latency_s) == (2, 1e-4)
-    assert found.between.bytes_per_s == pytest.approx((3 << 20) / 0.03)
+    result = read_doctor(file)
+    assert (result.nodes, result.between.latency_s) == (2, 1e-4)
+    assert result.between.bytes_per_s == pytest.approx((3 << 20) / 0.03)
     file.write_text('{"nodes": 1, "findings": []}')
     with pytest.raises(UsageError, match="measured no network"):
         read_doctor(file)
@@ -190,14 +192,14 @@ def test_where_more_nodes_waste_the_allocation():
     def on(nodes: int, run_s: float, method: str = "dense") -> Forecast:
         return Forecast(nodes, method, 64, 0.1, 0.1, 0.0, 0, run_s, "measured")
 
-    found = [on(1, 3600), on(2, 2000), on(2, 1900, "topk"), on(4, 1500), on(8, 1400)]
-    assert [one.method for one in best(found)] == ["dense", "topk", "dense", "dense"]
-    assert most_useful(found) == 4
+    result = [on(1, 3600), on(2, 2000), on(2, 1900, "topk"), on(4, 1500), on(8, 1400)]
+    assert [forecast.method for forecast in best(result)] == ["dense", "topk", "dense", "dense"]
+    assert most_useful(result) == 4
 
 
 def test_the_command():
-    def invoke(*words: str):
-        return CliRunner().invoke(app, ["plan", *words])
+    def invoke(*argv: str):
+        return CliRunner().invoke(app, ["plan", *argv])
 
     done = invoke("--nodes", "1,2,100", "--link", "1gbit", "--batch", "64", "--noise", "100")
     assert done.exit_code == 0, done.output
@@ -207,7 +209,9 @@ def test_the_command():
     assert "fastest on 2 nodes: " in done.output
 
     done = invoke("--nodes", "1", "--json")
-    assert [one["method"] for one in json.loads(done.output)["forecasts"]] == list(METHODS)
+    assert [forecast["method"] for forecast in json.loads(done.output)["forecasts"]] == list(
+        METHODS
+    )
 
     with pytest.raises(UsageError, match="the link between nodes is not known: give --link"):
         raise invoke("--nodes", "2").exception

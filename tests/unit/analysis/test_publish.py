@@ -1,4 +1,4 @@
-"""`hpctrain publish`: only what is new, configuration first, one run there for one run here."""
+"""Tests incremental uploads of a run's metrics to an experiment tracker."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hpctrain.errors import BackendError, DataError, NewerFormat, UsageError
 from hpctrain.runs.status import Status
 
 
-class Remembers(Tracker):
+class FakeTracker(Tracker):
     """Stands in for a tracker's client."""
 
     def __init__(self):
@@ -47,14 +47,14 @@ def append(folder, *lines):
             print(json.dumps({"kind": kind, "step": step, "time_s": 5.0, **numbers}), file=file)
 
 
-def test_a_run_that_goes_on_is_sent_bit_by_bit(tmp_path):
+def test_a_running_run_is_uploaded_incrementally(tmp_path):
     folder = tmp_path / "mine"
     folder.mkdir()
     (folder / "config.toml").write_text(to_toml(load(None).run))
     append(folder, ("step", 1, {"loss": 2.0, "lr": None}), ("note", 1, {"text": "x"}))
     append(folder, ("step", 2, {"loss": 1.0, "sync": {"0_leader.leader": 1}}))
     state(folder, "running")
-    tracker = Remembers()
+    tracker = FakeTracker()
     assert publish(folder, "mlflow", tracker) == (1, "there-1")
     assert tracker.calls[0][:2] == ("begin", "mine")
     assert tracker.calls[0][2] > 30, "settings"
@@ -62,7 +62,7 @@ def test_a_run_that_goes_on_is_sent_bit_by_bit(tmp_path):
 
     append(folder, ("eval", 2, {"loss": 1.5, "metrics": {"f1": 0.5}}), ("step", 3, {"loss": 0.5}))
     state(folder, "complete")
-    tracker = Remembers()
+    tracker = FakeTracker()
     assert publish(folder, "mlflow", tracker) == (2, "there-1")
     second = {"train/loss": 1.0, "train/0_leader.leader": 1.0, "eval/loss": 1.5, "eval/f1": 0.5}
     assert tracker.calls[0][3] == "there-1"
@@ -70,39 +70,39 @@ def test_a_run_that_goes_on_is_sent_bit_by_bit(tmp_path):
         ("send", [(2, second), (3, {"train/loss": 0.5})]),
         ("end", "complete"),
     ]
-    tracker = Remembers()
+    tracker = FakeTracker()
     assert publish(folder, "wandb", tracker)[0] == 3, "another tracker has nothing yet"
-    assert publish(folder, "mlflow", Remembers())[0] == 0
+    assert publish(folder, "mlflow", FakeTracker())[0] == 0
 
 
-def test_a_moved_run_goes_on_there_and_a_copy_is_a_run_of_its_own(tmp_path):
+def test_a_moved_run_keeps_its_id_and_a_copy_gets_a_new_one(tmp_path):
     run, moved, copy = (tmp_path / name for name in ("run", "moved", "copy"))
     run.mkdir()
     append(run, ("step", 1, {"loss": 2.0}))
     state(run, "complete")
-    assert publish(run, "mlflow", Remembers())[0] == 1
+    assert publish(run, "mlflow", FakeTracker())[0] == 1
     run.rename(moved)
-    tracker = Remembers()
+    tracker = FakeTracker()
     assert publish(moved, "mlflow", tracker)[0] == 0
     shutil.copytree(moved, copy)
     assert [publish(copy, "mlflow", tracker)[0] for _ in range(2)] == [1, 0]
     assert [call[3] for call in tracker.calls if call[0] == "begin"] == ["there-1", None, "there-1"]
 
 
-def test_what_cannot_be_sent(tmp_path):
-    with pytest.raises(UsageError, match="no run with a record"):
-        publish(tmp_path, "mlflow", Remembers())
+def test_missing_metrics_and_bad_upload_state_are_rejected(tmp_path):
+    with pytest.raises(UsageError, match="no run with a metrics.jsonl"):
+        publish(tmp_path, "mlflow", FakeTracker())
     append(tmp_path, ("step", 1, {"loss": 2.0}))
     (tmp_path / SENT).write_text('{"format": 99}')
     with pytest.raises(NewerFormat):
-        publish(tmp_path, "mlflow", Remembers())
+        publish(tmp_path, "mlflow", FakeTracker())
     (tmp_path / SENT).write_text('{"mlflow": ')
     with pytest.raises(DataError, match=r"published.json: is damaged, so"):
-        publish(tmp_path, "mlflow", Remembers())
+        publish(tmp_path, "mlflow", FakeTracker())
 
 
-class Fails(Remembers):
-    """Its server goes away after so many calls, and says what real ones say."""
+class FailingTracker(FakeTracker):
+    """A fake tracker that raises a realistic server error after `left` calls."""
 
     left = 0
 
@@ -121,14 +121,14 @@ class Fails(Remembers):
 
 
 def sent_steps(tracker):
-    return [step for name, *told in tracker.calls if name == "send" for step, _ in told[0]]
+    return [step for name, *args in tracker.calls if name == "send" for step, _ in args[0]]
 
 
-def test_after_an_error_of_the_tracker_the_same_run_goes_on(tmp_path, monkeypatch):
+def test_the_upload_resumes_after_a_tracker_error(tmp_path, monkeypatch):
     monkeypatch.setattr(publishing, "_AT_ONCE", 2)
     append(tmp_path, *(("step", step, {"loss": 1.0}) for step in range(1, 8)))
     state(tmp_path, "complete")
-    tracker = Fails()
+    tracker = FailingTracker()
     for left in (0, 2, 0, 1, 9):
         tracker.left = left
         if left < 9:
@@ -142,10 +142,10 @@ def test_after_an_error_of_the_tracker_the_same_run_goes_on(tmp_path, monkeypatc
     assert sent_steps(tracker) == [1, 2, 3, 4, 5, 6, 7]
 
 
-def test_what_replaces_the_run_there_holds_all_of_it(tmp_path):
+def test_a_tracker_that_replaces_history_gets_the_whole_run(tmp_path):
     append(tmp_path, ("step", 1, {"loss": 2.0}), ("step", 2, {"loss": 1.0}))
     state(tmp_path, "complete")
-    tracker = Remembers()
+    tracker = FakeTracker()
     tracker.starts_over = True
     for _ in range(2):
         publish(tmp_path, "wandb", tracker)
@@ -153,7 +153,7 @@ def test_what_replaces_the_run_there_holds_all_of_it(tmp_path):
 
 
 @pytest.mark.parametrize(("mode", "starts_over"), [("online", False), ("offline", True)])
-def test_wandb_says_whether_it_is_offline(mode, starts_over, monkeypatch):
+def test_wandb_offline_mode_is_read_from_the_client(mode, starts_over, monkeypatch):
     """Its mode may come from a variable or from `wandb offline`, so its client is asked."""
     session = SimpleNamespace(settings=SimpleNamespace(mode=mode))
     client = SimpleNamespace(Settings=dict, setup=lambda settings: session)
@@ -164,17 +164,17 @@ def test_wandb_says_whether_it_is_offline(mode, starts_over, monkeypatch):
 def test_following_a_run_outlasts_an_error(tmp_path):
     append(tmp_path, ("step", 1, {"loss": 2.0}), ("step", 2, {"loss": 1.0}))
     state(tmp_path, "running")
-    tracker, said = Fails(), []
+    tracker, lines = FailingTracker(), []
     with pytest.raises(BackendError):
-        follow(tmp_path, "mlflow", lambda: tracker, 0.001, said.append)
+        follow(tmp_path, "mlflow", lambda: tracker, 0.001, lines.append)
     tracker.left = 2
 
-    def say(text):
-        said.append(text)
+    def log(text):
+        lines.append(text)
         state(tmp_path, "complete")
         tracker.left = 1 if "again" in text else 0
 
-    follow(tmp_path, "mlflow", lambda: tracker, 0.001, say)
-    assert said[0] == said[-1] == "1 steps sent"
-    assert "RETRIES=9` to wait longer; tried again in 0.001 s" in said[1]
+    follow(tmp_path, "mlflow", lambda: tracker, 0.001, log)
+    assert lines[0] == lines[-1] == "1 steps sent"
+    assert "RETRIES=9` to wait longer; tried again in 0.001 s" in lines[1]
     assert sent_steps(tracker) == [1, 2]

@@ -1,4 +1,4 @@
-"""`hpctrain report`: what it says of runs, and a page that is safe to open and to read."""
+"""Tests `hpctrain report`: run histories, comparisons, and a safe, readable HTML page."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ STEPS = 40
 def write(folder: Path, *, best: float = 0.9, lines: str = "") -> Path:
     """A run of 40 steps of 0.5 s that sends 1 MB in each, evaluated every ten."""
     folder.mkdir()
-    found = []
+    rows = []
     for step in range(1, STEPS + 1):
         at = {"step": step, "samples": 8 * step, "attempt": 1, "time_s": float(step)}
-        found.append(
+        rows.append(
             {"kind": "step", **at, "loss": 2.0 / step, "lr": 0.1, "batch_global": 8, "step_s": 0.5}
             | {"compute_s": 0.3, "exchange_s": 0.1, "sync_s": None, "input_s": 0.05}
             | {"bytes_sent_intra": 0, "bytes_sent_inter": 1e6, "density": None, "accuracy": None}
@@ -46,14 +46,14 @@ def write(folder: Path, *, best: float = 0.9, lines: str = "") -> Path:
         )
         if step % 10 == 0:
             score = {"f1 <b>&": 0.5}
-            found.append({"kind": "eval", **at, "loss": 1.0, "accuracy": best * step / STEPS})
-            found[-1]["metrics"] = score
-    text = "".join(json.dumps(line) + "\n" for line in found)
+            rows.append({"kind": "eval", **at, "loss": 1.0, "accuracy": best * step / STEPS})
+            rows[-1]["metrics"] = score
+    text = "".join(json.dumps(line) + "\n" for line in rows)
     (folder / "metrics.jsonl").write_text(text + lines)
     return folder
 
 
-def test_sums_follow_from_the_record(tmp_path):
+def test_cumulative_sums_follow_from_the_metrics(tmp_path):
     run = load_history(write(tmp_path / "a"))
     assert (run.steps["seconds"][-1], run.steps["gigabytes"][-1]) == pytest.approx((20.0, 0.04))
     assert run.metrics == ["loss", "accuracy", "f1 <b>&"]
@@ -69,20 +69,20 @@ def test_runs_are_compared_at_what_all_of_them_reached(tmp_path):
     runs = [load_history(write(tmp_path / name, best=b)) for name, b in (("a", 0.9), ("b", 0.6))]
     assert common_target(runs, "accuracy") == pytest.approx(0.6)
     heads, (first, second) = compare(runs)
-    assert heads[-3:] == [f"{what} to accuracy 60.00 %" for what in ("steps", "time", "sent")]
+    assert heads[-3:] == [f"{axis} to accuracy 60.00 %" for axis in ("steps", "time", "sent")]
     assert first[-3:] == ["30", "15 s", "30 MB"]
     assert second[-3:] == ["40", "20 s", "40 MB"]
 
 
-def test_a_run_without_steps_and_a_metric_of_ones_own_are_compared(tmp_path):
+def test_a_run_without_steps_and_a_custom_metric_are_compared(tmp_path):
     (tmp_path / "new").mkdir()
     (tmp_path / "new/metrics.jsonl").touch()
     runs = [load_history(write(tmp_path / "a")), load_history(tmp_path / "new")]
     heads, (_, new) = compare(runs)
     assert "highest f1 <b>&" in heads
     assert set(new[1:]) == {"-"}
-    wanted = tmp_path / "a/config.toml"
-    wanted.write_text('[evaluate]\nkeep_best = "-f1 <b>&"\n')
+    config = tmp_path / "a/config.toml"
+    config.write_text('[evaluate]\nkeep_best = "-f1 <b>&"\n')
     worse = json.dumps({"kind": "eval", "step": STEPS, "metrics": {"f1 <b>&": 0.75}})
     with open(tmp_path / "a/metrics.jsonl", "a") as record_file:
         record_file.write(worse + "\n")
@@ -90,36 +90,36 @@ def test_a_run_without_steps_and_a_metric_of_ones_own_are_compared(tmp_path):
     assert dict(zip(heads, row, strict=True))["best f1 <b>&"] == "0.5"
 
 
-def test_a_damaged_record_and_one_with_less_are_read(tmp_path):
+def test_corrupt_and_sparse_metrics_files_are_read(tmp_path):
     odd = '{"kind": "step", "ste\n{"kind": "step", "step": 41, "loss": "high"}\n{"kind": "note", '
     run = load_history(write(tmp_path / "a", lines=odd))
     assert (len(run.steps["step"]), np.isnan(run.steps["loss"][-1])) == (STEPS + 1, True)
     (tmp_path / "own").mkdir()
-    own = [{"kind": "step", "step": n, "attempt": 1, "time_s": 3.0 * n} for n in (10, 20, 30)]
-    text = "".join(json.dumps(line) + "\n" for line in own)
+    custom = [{"kind": "step", "step": n, "attempt": 1, "time_s": 3.0 * n} for n in (10, 20, 30)]
+    text = "".join(json.dumps(line) + "\n" for line in custom)
     (tmp_path / "own/metrics.jsonl").write_text(text)
     assert load_history(tmp_path / "own").steps["seconds"].tolist() == [0.0, 30.0, 60.0]
-    with pytest.raises(UsageError, match="no run with a record; no runs are nearby"):
+    with pytest.raises(UsageError, match="no run with a metrics.jsonl; no runs are nearby"):
         load_history(tmp_path)
 
 
-def test_a_script_of_ones_own(tmp_path):
+def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
     """Its numbers are shown; what hpctrain does not know of it is not called nothing."""
     run = tmp_path / "own"
     run.mkdir()
     names = ("samples", "accuracy", "compute_s", "bytes_sent_intra", "bytes_sent_inter")
     with Recorder(run / "metrics.jsonl") as recorder:
         for step in (10, 20, 30):
-            own = {"f1": step / 100} | ({"step": 7.0} if step == 20 else {})
+            custom = {"f1": step / 100} | ({"step": 7.0} if step == 20 else {})
             recorder.write(
-                "step", step, loss=1 / step, step_s=0.5, batch_global=8, metrics=own,
+                "step", step, loss=1 / step, step_s=0.5, batch_global=8, metrics=custom,
                 **dict.fromkeys(names),
             )  # fmt: skip
     history = load_history(run)
     heads, (row,) = compare([history])
-    told = dict(zip(heads, row, strict=True))
-    assert (told["steps"], told["samples"], told["sent"]) == ("30", "-", "-")
-    assert (told["last loss"], told["last f1"]) == ("0.03333", "0.3")
+    cells = dict(zip(heads, row, strict=True))
+    assert (cells["steps"], cells["samples"], cells["sent"]) == ("30", "-", "-")
+    assert (cells["last loss"], cells["last f1"]) == ("0.03333", "0.3")
     text = Elements(page([history], [""])).text
     for title in ("Training loss", "Recorded f1", "Recorded step"):
         assert title in text
@@ -129,16 +129,16 @@ def test_a_script_of_ones_own(tmp_path):
     assert "Batch size" in page([history, load_history(write(tmp_path / "a"))], ["", ""])
 
 
-def test_parts_of_a_long_record_make_the_whole(tmp_path, monkeypatch):
+def test_parallel_parsing_equals_serial_parsing(tmp_path, monkeypatch):
     path = write(tmp_path / "a") / "metrics.jsonl"
-    whole = metrics_reader.read_record(path)
+    serial = metrics_reader.read_record(path)
     monkeypatch.setattr(metrics_reader, "_PART_BYTES", path.stat().st_size // 2)
     parts = metrics_reader.read_record(path)
-    np.testing.assert_array_equal(np.concatenate(parts.steps), np.concatenate(whole.steps))
-    assert (parts.meetings, parts.evaluations) == (whole.meetings, whole.evaluations)
+    np.testing.assert_array_equal(np.concatenate(parts.steps), np.concatenate(serial.steps))
+    assert (parts.meetings, parts.evaluations) == (serial.meetings, serial.evaluations)
 
 
-def test_helpers_end_with_a_report_that_is_killed():
+def test_parser_processes_exit_when_the_report_is_killed():
     """They wait for work that nobody gives them any more."""
     code = (
         "import os, signal, sys, time\n"
@@ -160,9 +160,9 @@ def test_a_thinned_line_keeps_its_peaks():
     x = np.arange(100_000.0)
     y = np.zeros(100_000)
     y[12_345], y[77_777] = 9.0, -4.0
-    at, mean, least, most = thinned(x, y)
+    at, mean, least, upper = thinned(x, y)
     assert len(at) <= BUCKETS
-    assert (most.max(), least.min()) == (9.0, -4.0)
+    assert (upper.max(), least.min()) == (9.0, -4.0)
     assert mean.mean() == pytest.approx(5.0 / 100_000, rel=0.01)
 
 
@@ -213,13 +213,13 @@ def test_the_batch_size_is_the_planned_one(tmp_path):
 
 @pytest.fixture
 def charts(monkeypatch):
-    """The curves of each chart that a page asks for; nothing is drawn."""
-    asked = []
+    """The curves of each chart that a page renders; nothing is drawn."""
+    calls = []
     monkeypatch.setattr(
         "hpctrain.analysis.report.html_page.chart",
-        lambda curves, *_, **__: asked.append(curves) or "",
+        lambda curves, *_, **__: calls.append(curves) or "",
     )
-    return asked
+    return calls
 
 
 def test_results_come_first_and_titles_are_words(tmp_path, charts):
@@ -278,12 +278,12 @@ def test_what_users_write_stays_text_and_nothing_is_fetched(tmp_path):
     name = "<script>alert(1)< & $x^2$"
     note = json.dumps({"kind": "note", "step": 3, "text": "</table><img src=x>"}) + "\n"
     run = load_history(write(tmp_path / name, lines=note))
-    found = Elements(page([run], ["title = '</pre></script>'"]))
-    assert not {"script", "img", "link", "b"} & set(found.tags)
-    assert found.links == []
+    parsed = Elements(page([run], ["title = '</pre></script>'"]))
+    assert not {"script", "img", "link", "b"} & set(parsed.tags)
+    assert parsed.links == []
     for text in (name, "</table><img src=x>", "</pre></script>", "Held-out f1 <b>&"):
-        assert text in found.text
-    assert {"svg", "figure", "table"} <= set(found.tags)
+        assert text in parsed.text
+    assert {"svg", "figure", "table"} <= set(parsed.tags)
 
 
 def luminance(colour: str) -> float:
@@ -293,13 +293,13 @@ def luminance(colour: str) -> float:
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
-def test_text_and_lines_are_seen(scheme):
+def test_text_and_lines_have_enough_contrast(scheme):
     """Contrast as WCAG 2.1 defines it: 4.5 for text."""
     table = re.findall(r":root \{(.*?)\}", STYLE.read_text(), re.DOTALL)[scheme]
     colours = dict(re.findall(r"--([\w-]+): (#\w{6})", table))
     for name in ("ink", "soft", *(f"line-{number}" for number in range(8))):
         for ground in ("paper", "tint"):
-            pair = sorted(luminance(colours[one]) + 0.05 for one in (name, ground))
+            pair = sorted(luminance(colours[key]) + 0.05 for key in (name, ground))
             assert pair[1] / pair[0] >= 4.5, (name, ground)
 
 

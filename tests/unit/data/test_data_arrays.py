@@ -1,4 +1,4 @@
-"""Arrays in files: NumPy's and HDF5's, read row by row."""
+"""Tests loading datasets from NumPy and HDF5 array files."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def load(folder, **keys):
     return data_files.load(ArrayFiles(root=str(folder), **keys))
 
 
-def test_all_formats_hold_the_same(folder):
+def test_all_array_formats_load_the_same_samples(folder):
     rows = np.array([3, 0, 3])
     for inputs, targets in (("both.npz:x", "both.npz:f"), ("flow.h5:fields/u", "flow.h5:force")):
         data = load(folder, inputs=inputs, targets=targets)
@@ -56,10 +56,10 @@ def test_all_formats_hold_the_same(folder):
             (4,),
             3,
         )
-        found = data.train.batch(rows, 0)
-        assert found[0].dtype == torch.float64
+        actual = data.train.batch(rows, 0)
+        assert actual[0].dtype == torch.float64
         expected = np.load(folder / "x.npy")[data.train.rows[rows]]
-        assert torch.equal(found[0], torch.from_numpy(expected))
+        assert torch.equal(actual[0], torch.from_numpy(expected))
     data = load(folder, inputs="x.npy", targets="classes.npy")
     assert (data.spec.task, data.spec.n_outputs) == ("classification", 3)
     assert sorted(data.train.labels()) == [0] * 8 + [1] * 8 + [2] * 8
@@ -99,8 +99,8 @@ def test_labels_of_any_integers_are_classes(held_as, shape, folder, tmp_path):
         "classification", classes, False,
     )  # fmt: skip
     expected = labels[data.train.rows].tolist()
-    found = data.train.batch(np.arange(24), 0)[1]
-    assert (found.dtype, found.tolist()) == (torch.int64, expected)
+    actual = data.train.batch(np.arange(24), 0)[1]
+    assert (actual.dtype, actual.tolist()) == (torch.int64, expected)
     assert data.train.labels().tolist() == expected
 
 
@@ -110,22 +110,22 @@ def _labels(form):
 
 
 @pytest.mark.parametrize("form", [(), (1,), "one-hot"])
-def test_classes_as_floating_point_numbers_are_asked_about_and_taken(form, folder, tmp_path):
+def test_float_labels_get_a_hint_and_work_as_classes(form, folder, tmp_path):
     np.save(tmp_path / "y.npy", _labels(form))
     keys = {"inputs": "x.npy", "targets": str(tmp_path / "y.npy")}
     data = load(folder, **keys)
     assert data.spec.task == "regression"
-    asked = 'classes? then data.task = "classification"'
+    hint = 'classes? then data.task = "classification"'
     values = 3 if form == "one-hot" else 1
-    assert task_in_words(data) == f"regression, {values} value(s) for each sample; {asked}"
+    assert task_in_words(data) == f"regression, {values} value(s) for each sample; {hint}"
     data = load(folder, task="classification", **keys)
     assert task_in_words(data) == "3 classes"
     assert (data.spec.task, data.spec.n_outputs, data.spec.many_labels) == (
         "classification", 3, False,
     )  # fmt: skip
     expected = (data.train.rows % 3).tolist()
-    found = data.train.batch(np.arange(24), 0)[1]
-    assert (found.dtype, found.tolist()) == (torch.int64, expected)
+    actual = data.train.batch(np.arange(24), 0)[1]
+    assert (actual.dtype, actual.tolist()) == (torch.int64, expected)
     assert data.train.labels().tolist() == expected
 
 
@@ -140,27 +140,29 @@ def test_classes_as_floating_point_numbers_are_asked_about_and_taken(form, folde
         (np.arange(N) % 3 + 1, "the smallest label is 1"),
     ],
 )
-def test_targets_are_asked_about_where_a_slip_is_likely(targets, question, folder, tmp_path):
+def test_suspicious_targets_get_a_hint(targets, question, folder, tmp_path):
     np.save(tmp_path / "y.npy", targets)
     assert load(folder, inputs="x.npy", targets=str(tmp_path / "y.npy")).question == question
 
 
-def test_the_start_says_what_no_person_wants(folder, tmp_path):
+def test_the_banner_warns_of_degenerate_splits(folder, tmp_path):
     """Sorted by class, of which a short run takes the first ones."""
     np.save(tmp_path / "x.npy", np.zeros((300, 4)))
     np.save(tmp_path / "y.npy", np.arange(300) // 100)
     np.save(tmp_path / "two.npy", np.arange(300) // 150)
     keys = {"inputs": "x.npy", "targets": "y.npy"}
 
-    def told(**more):
-        return task_in_words(load(tmp_path, **keys, **more))
+    def summary(**extra):
+        return task_in_words(load(tmp_path, **keys, **extra))
 
-    assert told() == "3 classes"
-    assert told(limit_train=50) == "3 classes; all training samples are of one class"
-    assert told(limit_train=150, limit_test=9) == "3 classes; all held-out samples are of one class"
-    itself = told(test_inputs="x.npy", test_targets="y.npy")
+    assert summary() == "3 classes"
+    assert summary(limit_train=50) == "3 classes; all training samples are of one class"
+    assert (
+        summary(limit_train=150, limit_test=9) == "3 classes; all held-out samples are of one class"
+    )
+    itself = summary(test_inputs="x.npy", test_targets="y.npy")
     assert itself == "3 classes; held out are the training samples themselves"
-    fewer = told(test_inputs="x.npy", test_targets="two.npy")
+    fewer = summary(test_inputs="x.npy", test_targets="two.npy")
     assert fewer == "3 classes; 1 of them without a held-out sample"
 
 
@@ -189,16 +191,16 @@ def test_a_value_that_is_no_class_is_named(folder, tmp_path):
 
 
 def test_hdf5_is_read_where_the_file_system_gives_no_lock(folder):
-    with open(folder / "flow.h5", "rb") as held:
-        fcntl.flock(held, fcntl.LOCK_EX)
+    with open(folder / "flow.h5", "rb") as locked:
+        fcntl.flock(locked, fcntl.LOCK_EX)
         assert len(load(folder, inputs="flow.h5:fields/u", targets="flow.h5:force").train) == 24
 
 
 def test_rows_that_a_damaged_file_does_not_give_are_named(folder, tmp_path):
     with h5py.File(tmp_path / "x.h5", "w") as file:
-        made = file.create_dataset("x", data=np.ones((N, 4)), chunks=(5, 4), fletcher32=True)
+        dataset = file.create_dataset("x", data=np.ones((N, 4)), chunks=(5, 4), fletcher32=True)
         file["y"] = np.ones(N)
-        place = made.id.get_chunk_info(2).byte_offset
+        place = dataset.id.get_chunk_info(2).byte_offset
     content = bytearray((tmp_path / "x.h5").read_bytes())
     content[place : place + 8] = bytes(8)
     (tmp_path / "x.h5").write_bytes(content)
@@ -222,8 +224,8 @@ def test_inputs_keep_their_values(held_as, folder, tmp_path):
     values = (np.arange(4 * N).reshape(N, 4) * (1 + 2j if "c" in held_as else 1)).astype(held_as)
     np.save(tmp_path / "values.npy", values)
     data = load(folder, inputs=str(tmp_path / "values.npy"), targets="classes.npy")
-    found = data.train.batch(np.arange(3), 0)[0].numpy()
-    assert np.array_equal(found, values[data.train.rows[:3]])
+    actual = data.train.batch(np.arange(3), 0)[0].numpy()
+    assert np.array_equal(actual, values[data.train.rows[:3]])
     assert data.spec.input_dtype == ("complex64" if "c" in held_as else "float32")
 
 
@@ -252,7 +254,7 @@ def test_inputs_keep_their_values(held_as, folder, tmp_path):
         ("x.npy", "odd.npz:texts", "odd.npz:texts is an array of <U1; it must hold numbers"),
     ],
 )
-def test_what_is_wrong_is_named(inputs, targets, message, folder):
+def test_invalid_data_is_rejected_with_its_cause(inputs, targets, message, folder):
     with pytest.raises(DataError, match=message) as refusal:
         load(folder, inputs=inputs, targets=targets)
     assert "pickle" not in str(refusal.value)

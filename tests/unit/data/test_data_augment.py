@@ -1,3 +1,5 @@
+"""Tests the random crop and flip augmentation."""
+
 from __future__ import annotations
 
 import numpy as np

@@ -1,3 +1,5 @@
+"""Tests loading CIFAR-10 from folders and archives, including corrupt ones."""
+
 from __future__ import annotations
 
 import numpy as np
@@ -93,11 +95,11 @@ def test_a_label_out_of_range_names_record_and_byte(tmp_path, train, archive):
 
 
 @pytest.mark.parametrize("ending", [".tar", ".tar.gz", ".tar.xz"])
-@pytest.mark.parametrize("kept", [0.0, 0.3, 0.8])
-def test_a_truncated_archive(tmp_path, train, ending, kept):
+@pytest.mark.parametrize("fraction", [0.0, 0.3, 0.8])
+def test_a_truncated_archive(tmp_path, train, ending, fraction):
     path = tmp_path / f"c{ending}"
     pack(tmp_path / "cifar-10-batches-bin", path)
-    path.write_bytes(path.read_bytes()[: int(path.stat().st_size * kept)])
+    path.write_bytes(path.read_bytes()[: int(path.stat().st_size * fraction)])
     with pytest.raises(DataError, match=rf"c{ending}"):
         load(CifarBinary(path=str(path), **SMALL))
 

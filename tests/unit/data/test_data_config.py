@@ -1,3 +1,5 @@
+"""Tests validation of the [data] configuration section."""
+
 from __future__ import annotations
 
 import pytest
@@ -5,7 +7,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from hpctrain.data import CifarBinary, CustomData, DataConfig, Digits, Idx, Libsvm, Synthetic, Text
 
-TABLE = TypeAdapter(DataConfig)
+ADAPTER = TypeAdapter(DataConfig)
 
 
 @pytest.mark.parametrize(
@@ -21,14 +23,14 @@ TABLE = TypeAdapter(DataConfig)
     ],
 )
 def test_kind_selects_the_member_and_survives_a_round_trip(tree, member):
-    config = TABLE.validate_python(tree)
+    config = ADAPTER.validate_python(tree)
     assert type(config) is member
-    assert TABLE.validate_python(config.model_dump()) == config
+    assert ADAPTER.validate_python(config.model_dump()) == config
 
 
 def test_an_unknown_kind_lists_the_members():
     with pytest.raises(ValidationError) as caught:
-        TABLE.validate_python({"kind": "cifar"})
+        ADAPTER.validate_python({"kind": "cifar"})
     for name in ("digits", "idx", "cifar-binary", "text", "libsvm", "synthetic", "module:function"):
         assert name in str(caught.value)
 
@@ -54,6 +56,6 @@ def test_an_unknown_kind_lists_the_members():
         ({"kind": "no dots:make"}, "should match pattern"),
     ],
 )
-def test_impossible_tables_are_refused(tree, wrong):
+def test_invalid_data_sections_are_rejected(tree, wrong):
     with pytest.raises(ValidationError, match=wrong):
-        TABLE.validate_python(tree)
+        ADAPTER.validate_python(tree)

@@ -1,3 +1,5 @@
+"""Tests datasets that are created by a user-defined function."""
+
 from __future__ import annotations
 
 import sys
@@ -54,16 +56,16 @@ class Points(Dataset):
 
 
 class Maps(list):
-    """Classes of pixels, of which not many fit into the memory."""
+    """Segmentation labels of which only two fit into memory at a time."""
 
     def __getitem__(self, part):
-        found = super().__getitem__(part)
-        assert len(found) <= 2
-        return found
+        chunk = super().__getitem__(part)
+        assert len(chunk) <= 2
+        return chunk
 
 
 class Film(Dataset):
-    """It has a place in a file, so two threads may not read at once."""
+    """A dataset with a file position, which two threads must not read at once."""
 
     targets = Maps(np.full((2, 2), i % 4) for i in range(12))
     busy = False
@@ -80,7 +82,7 @@ class Film(Dataset):
 
 
 class Fake(Points):
-    """As torchvision's FakeData."""
+    """A dataset with `num_classes`, like torchvision's FakeData."""
 
     num_classes = 5
 
@@ -118,9 +120,9 @@ MAKERS = {
 
 @pytest.fixture(autouse=True)
 def module(monkeypatch) -> None:
-    made = types.ModuleType("users_data")
-    vars(made).update(MAKERS)
-    monkeypatch.setitem(sys.modules, "users_data", made)
+    fake = types.ModuleType("users_data")
+    vars(fake).update(MAKERS)
+    monkeypatch.setitem(sys.modules, "users_data", fake)
 
 
 def config(name: str, **keys) -> CustomData:
@@ -135,8 +137,8 @@ def test_classification_by_classes():
     assert inputs.dtype == torch.float64, "as the items are"
     assert (inputs[:, 0, 0, 0].long() % 3).tolist() == targets.tolist()
     assert data.train.labels().tolist() == targets.tolist()
-    held = data.test.batch(np.arange(6), 0)[0][:, 0, 0, 0]
-    assert sorted([*inputs[:, 0, 0, 0].tolist(), *held.tolist()]) == list(range(30))
+    test_ids = data.test.batch(np.arange(6), 0)[0][:, 0, 0, 0]
+    assert sorted([*inputs[:, 0, 0, 0].tolist(), *test_ids.tolist()]) == list(range(30))
 
 
 def test_regression_language_and_arguments():
@@ -153,7 +155,7 @@ def test_regression_language_and_arguments():
     assert torch.equal(inputs[:, 1:], targets[:, :-1])
 
 
-def test_what_the_function_draws_is_the_same_at_every_start():
+def test_the_dataset_function_is_seeded_alike_at_every_launch():
     first, second = (load(config("drawn")).train.batch(np.arange(5), 0)[0] for _ in range(2))
     assert torch.equal(first, second)
 
@@ -181,18 +183,18 @@ def test_what_random_split_returns_is_a_pair():
     assert (len(data.train), len(data.test)) == (7, 3)
 
 
-def test_class_maps_are_looked_through_a_few_at_a_time(monkeypatch):
+def test_label_maps_are_scanned_in_chunks(monkeypatch):
     monkeypatch.setattr("hpctrain.data.labels._AT_ONCE", 8)
     assert load(config("film", ignore_index=3)).spec.n_outputs == 3
 
 
-def test_an_evaluation_and_the_thread_that_works_ahead_read_in_turns():
+def test_evaluation_and_prefetch_never_read_concurrently():
     data = load(config("film", n_outputs=4))
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(lambda part: part.batch(np.arange(2), 0), [data.train, data.test] * 3))
 
 
-def test_classes_are_counted_where_only_the_items_tell():
+def test_classes_are_counted_from_items_without_a_label_list():
     assert load(config("fake")).spec.n_outputs == 5
     assert load(config("joined")).spec.n_outputs == 8
 
@@ -202,7 +204,7 @@ def test_labels_are_read_from_the_items_where_there_is_no_list():
     assert sorted(data.train.labels().tolist()) == [0] * 8 + [7]
 
 
-def test_the_thread_is_off_unless_asked_for():
+def test_prefetch_is_off_by_default():
     assert config("points").prefetch == 0
 
 
@@ -228,7 +230,7 @@ def test_the_thread_is_off_unless_asked_for():
         ("regression", {"collate": "users_data:number"}, ConfigError, "data.collate = .*arguments"),
     ],
 )
-def test_what_is_wrong(name, keys, error, wrong):
+def test_invalid_datasets_are_rejected(name, keys, error, wrong):
     with pytest.raises(error, match=wrong):
         load(config(name, **keys))
 
@@ -247,7 +249,7 @@ def test_a_module_that_does_not_exist():
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_an_item_whose_file_is_damaged_is_named_with_the_way_on(workers, tmp_path, monkeypatch):
+def test_an_unreadable_item_is_named_with_a_remedy(workers, tmp_path, monkeypatch):
     (tmp_path / "with_files.py").write_text(
         "class Files(list):\n"
         "    def __getitem__(self, row):\n"
@@ -259,20 +261,22 @@ def test_an_item_whose_file_is_damaged_is_named_with_the_way_on(workers, tmp_pat
     )
     monkeypatch.syspath_prepend(tmp_path)
     data = load(CustomData(kind="with_files:make", n_outputs=2, workers=workers))
-    with pytest.raises(DataError, match=r"item 4 cannot be read: image .* as many as before"):
+    with pytest.raises(
+        DataError, match=r"item 4 cannot be read: image .* the same number of items"
+    ):
         data.train.batch(np.arange(9), 0)
     data.close()
 
 
 @pytest.mark.parametrize(
-    ("name", "told"),
+    ("name", "message"),
     [
         ("labelled", "item 3 holds None"),
         ("ragged", r"item 1 has shapes \[\(2,\), \(\)\], item 0 has"),
     ],
 )
-def test_the_item_that_fits_no_batch_is_named(name, told):
-    with pytest.raises(DataError, match=told):
+def test_the_item_that_fits_no_batch_is_named(name, message):
+    with pytest.raises(DataError, match=message):
         load(config(name, n_outputs=2)).train.batch(np.arange(8), 0)
 
 

@@ -1,3 +1,5 @@
+"""Tests the bundled digits dataset."""
+
 from __future__ import annotations
 
 import numpy as np
@@ -11,9 +13,9 @@ from hpctrain.data.spec import Spec
 
 def test_the_file_holds_what_scikit_learn_has_in_the_same_order():
     pixels, labels = load_digits(return_X_y=True)
-    for own, expected in zip(digits._read(), (pixels, labels), strict=True):
-        assert own.dtype == np.uint8
-        np.testing.assert_array_equal(own, expected)
+    for actual, expected in zip(digits._read(), (pixels, labels), strict=True):
+        assert actual.dtype == np.uint8
+        np.testing.assert_array_equal(actual, expected)
 
 
 def test_all_digits_scaled_and_split_by_class():
@@ -27,12 +29,12 @@ def test_all_digits_scaled_and_split_by_class():
     expected = np.column_stack([pixels / 16, labels])
     got = np.column_stack([inputs, targets])
     np.testing.assert_array_equal(got[np.lexsort(got.T)], expected[np.lexsort(expected.T)])
-    held = np.bincount(batches[1][1]) / np.bincount(labels)
-    assert abs(held - 0.2).max() < 0.01
+    fractions = np.bincount(batches[1][1]) / np.bincount(labels)
+    assert abs(fractions - 0.2).max() < 0.01
 
 
 def test_the_seed_plays_no_part_and_limits_take_the_beginning():
-    whole, limited = load(Digits(), seed=1), load(Digits(limit_train=30, limit_test=5), seed=2)
+    full, limited = load(Digits(), seed=1), load(Digits(limit_train=30, limit_test=5), seed=2)
     assert (len(limited.train), len(limited.test)) == (30, 5)
-    np.testing.assert_array_equal(limited.train.inputs, whole.train.inputs[:30])
-    np.testing.assert_array_equal(limited.test.targets, whole.test.targets[:5])
+    np.testing.assert_array_equal(limited.train.inputs, full.train.inputs[:30])
+    np.testing.assert_array_equal(limited.test.targets, full.test.targets[:5])

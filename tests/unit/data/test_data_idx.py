@@ -1,3 +1,5 @@
+"""Tests loading IDX (MNIST) files, and the search path for data files."""
+
 from __future__ import annotations
 
 import bz2
@@ -25,9 +27,9 @@ def test_reads_plain_and_compressed_and_normalises_by_the_training_set(tmp_path)
     expected = (original - original.mean()) / original.std()
     np.testing.assert_allclose(images[:, 0].numpy(), expected, atol=1e-6)
     assert labels.tolist() == arrays["train-labels-idx1-ubyte"].tolist()
-    held, _ = data.test.batch(np.array([3]), 0)
+    test_images, _ = data.test.batch(np.array([3]), 0)
     expected = (arrays["t10k-images-idx3-ubyte"][3] - original.mean()) / original.std()
-    np.testing.assert_allclose(held[0, 0].numpy(), expected, atol=1e-6)
+    np.testing.assert_allclose(test_images[0, 0].numpy(), expected, atol=1e-6)
 
 
 def test_given_moments_limits_and_other_names(tmp_path):
@@ -101,27 +103,27 @@ def test_the_root_is_the_key_else_the_variable_and_then_the_working_directory(
     site.mkdir()
     monkeypatch.chdir(tmp_path)
 
-    def taken(**keys):
+    def folders(**keys):
         return {path.parent for path in Idx(**keys).files().values()}
 
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
-    assert taken() == {tmp_path / "mnist"}
+    assert folders() == {tmp_path / "mnist"}
     monkeypatch.setenv("HPCTRAIN_DATA", str(site))
-    assert taken() == {tmp_path / "mnist"}
+    assert folders() == {tmp_path / "mnist"}
     write_mnist(site)
-    assert taken() == {site / "mnist"}
-    assert taken(root=".") == {tmp_path / "mnist"}
+    assert folders() == {site / "mnist"}
+    assert folders(root=".") == {tmp_path / "mnist"}
     with pytest.raises(DataError, match=r"comes from data\.root"):
-        taken(root="site", folder="no")
+        folders(root="site", folder="no")
 
 
-def test_a_wave_means_home_in_every_path(tmp_path, monkeypatch):
+def test_a_tilde_is_expanded_in_every_path(tmp_path, monkeypatch):
     write_mnist(tmp_path)
     (tmp_path / "new.txt").write_text("a line")
     monkeypatch.setenv("HOME", str(tmp_path))
-    wanted = tmp_path / "mnist"
-    assert {path.parent for path in Idx(folder="~/mnist").files().values()} == {wanted}
-    assert {path.parent for path in Idx(root="~").files().values()} == {wanted}
+    expected = tmp_path / "mnist"
+    assert {path.parent for path in Idx(folder="~/mnist").files().values()} == {expected}
+    assert {path.parent for path in Idx(root="~").files().values()} == {expected}
     assert Text(train="~/new.txt").files() == {"train": tmp_path / "new.txt"}
 
 
@@ -168,7 +170,7 @@ def test_no_gz_at_all(tmp_path):
         ("t10k-labels-idx1-ubyte", idx_bytes(np.arange(12)), r"label 10 of record 10 \(byte 18\)"),
     ],
 )
-def test_what_is_wrong_with_a_file(tmp_path, name, content, wrong):
+def test_a_malformed_idx_file_is_rejected_by_name(tmp_path, name, content, wrong):
     write_mnist(tmp_path)
     (tmp_path / "mnist" / name).write_bytes(content)
     with pytest.raises(DataError, match=wrong) as caught:
@@ -176,7 +178,7 @@ def test_what_is_wrong_with_a_file(tmp_path, name, content, wrong):
     assert name in str(caught.value)
 
 
-def test_a_gz_that_goes_on_after_its_last_record(tmp_path):
+def test_trailing_bytes_in_a_gz_are_rejected(tmp_path):
     write_mnist(tmp_path)
     content = idx_bytes(np.zeros((40, 6, 5))) + b"more"
     (tmp_path / "mnist" / IMAGES).write_bytes(gzip.compress(content))
@@ -211,7 +213,7 @@ def test_the_real_sets(data_root, folder, mean, std):
     assert data.train.std_C[0] / 255 == pytest.approx(std, abs=1e-4)
 
 
-def test_a_header_that_asks_for_more_than_the_memory(tmp_path):
+def test_a_header_larger_than_the_memory_is_rejected(tmp_path):
     write_mnist(tmp_path)
     for name, sizes in ((IMAGES, [2**32 - 1] * 3), (LABELS, [2**32 - 1])):
         header = bytes([0, 0, 8, len(sizes)]) + np.array(sizes, ">u4").tobytes()

@@ -1,4 +1,4 @@
-"""Image files in folders: what a batch holds, whoever reads it."""
+"""Tests the image-folder dataset, with and without data workers."""
 
 from __future__ import annotations
 
@@ -62,16 +62,16 @@ def test_workers_read_what_the_rank_would(augment, folder):
         shared.close()
 
 
-def test_workers_are_not_told_all_names(folder, monkeypatch):
-    """Of a million files each of them would hold 170 MB."""
-    told = []
-    monkeypatch.setattr(image_folder, "Workers", lambda *arguments: told.append(arguments))
+def test_workers_do_not_receive_the_whole_file_list(folder, monkeypatch):
+    """A list of a million files would take 170 MB in each worker."""
+    calls = []
+    monkeypatch.setattr(image_folder, "Workers", lambda *arguments: calls.append(arguments))
     load(folder, workers=2)
-    assert told
-    assert "cat" not in str(told)
+    assert calls
+    assert "cat" not in str(calls)
 
 
-def test_a_run_trains_and_resumes_to_the_bit(folder, tmp_path):
+def test_a_run_trains_and_resumes_bitwise_identically(folder, tmp_path):
     """Also with a damaged image, and where a notebook leaves a folder between two jobs."""
     images = shutil.copytree(folder / "train", tmp_path / "train")
     (images / "cat" / "3.png").write_bytes((images / "cat" / "3.png").read_bytes()[:60])
@@ -90,14 +90,14 @@ def test_a_run_trains_and_resumes_to_the_bit(folder, tmp_path):
         (outcome,) = run_threads(1, lambda comm: run_on(World(comm), loaded, options))
         return losses(tmp_path / run), outcome.results["accuracy"]
 
-    whole, accuracy = train("whole", 12)
+    intact, accuracy = train("whole", 12)
     assert accuracy == 1.0
     train("parts", 5)
     (images / ".ipynb_checkpoints").mkdir()
-    assert train("parts", 12, "auto")[0] == whole
+    assert train("parts", 12, "auto")[0] == intact
 
 
-def test_what_is_wrong_is_named(folder, tmp_path):
+def test_invalid_data_is_rejected_with_its_cause(folder, tmp_path):
     with pytest.raises(DataError, match=r"has no folders; it must hold one for each class"):
         load(_with(tmp_path / "a", []))
     with pytest.raises(DataError, match=r"no images in its folders"):
@@ -111,8 +111,8 @@ def test_what_is_wrong_is_named(folder, tmp_path):
 
 
 @pytest.mark.parametrize("beside", ["", ".ipynb_checkpoints", "@eaDir", "a-new-one"])
-def test_folders_without_images_of_a_person_are_no_classes(beside, folder, tmp_path):
-    """They get no number, whenever they come: a run of several jobs goes on."""
+def test_hidden_system_and_empty_folders_are_not_classes(beside, folder, tmp_path):
+    """They get no number, whenever they come: a run of several jobs can resume."""
     shutil.copytree(folder / "train", tmp_path / "train")
     if beside:
         (tmp_path / "train" / beside).mkdir()
@@ -124,8 +124,8 @@ def test_folders_without_images_of_a_person_are_no_classes(beside, folder, tmp_p
         (tmp_path / "train" / "cat" / "._0.png").write_text("of a Mac")
     data = load(tmp_path, test="train", workers=0)
     assert data.classes == ["cat", "dog"]
-    told = "held out are the training samples themselves"
-    assert task_in_words(data) == f"2 classes: cat, dog; {told}"
+    hint = "held out are the training samples themselves"
+    assert task_in_words(data) == f"2 classes: cat, dog; {hint}"
     assert np.bincount(data.train.labels()).tolist() == [12, 12]
 
 
@@ -149,9 +149,7 @@ def test_links_back_to_a_folder_add_nothing(folder, tmp_path):
         (["cat"], 'images of one class only, "cat"'),
     ],
 )
-def test_classes_that_nobody_wants_to_tell_apart_are_refused_before_the_first_step(
-    folders, message, tmp_path
-):
+def test_implausible_class_folders_are_rejected_before_the_first_step(folders, message, tmp_path):
     for name in folders:
         (tmp_path / "set" / name).mkdir(parents=True)
         for number in range(10):
@@ -191,17 +189,17 @@ def test_a_run_of_the_first_release_keeps_its_classes(folder, tmp_path):
     assert "every_folder = true" in config.read_text()
     assert train(6) == {3}
     loaded = read_file(config, ["data.every_folder=false"])
-    (found,) = run_threads(1, lambda comm: evaluate_run(loaded, World(comm), tmp_path / "run"))
-    assert found.step == 6
+    (result,) = run_threads(1, lambda comm: evaluate_run(loaded, World(comm), tmp_path / "run"))
+    assert result.step == 6
 
 
 def test_damaged_images_end_no_run(folder, tmp_path, caplog):
     """The next one of the class stands in, whoever reads and whatever was read before."""
     shutil.copytree(folder / "train", tmp_path / "train")
-    whole = load(tmp_path, test="train", workers=0)
+    intact = load(tmp_path, test="train", workers=0)
     rows = np.arange(24)
-    images, labels = whole.train.stored(rows, 0)
-    names = [whole.train.files[row] for row in whole.train.rows]
+    images, labels = intact.train.stored(rows, 0)
+    names = [intact.train.files[row] for row in intact.train.rows]
     for row in (3, 4, 23):
         Path(names[row]).write_bytes(Path(names[row]).read_bytes()[:60])
     expected = images.clone()
@@ -210,8 +208,8 @@ def test_damaged_images_end_no_run(folder, tmp_path, caplog):
         for workers in (0, 1):
             data = load(tmp_path, test="train", workers=workers)
             for part in (order[:4], order):
-                found, same = data.train.stored(part, 0)
-                assert torch.equal(found, expected[part])
+                result, same = data.train.stored(part, 0)
+                assert torch.equal(result, expected[part])
                 assert torch.equal(same, labels[part])
             assert data.unreadable == {names[row] for row in (3, 4, 23)}
             data.close()
@@ -224,7 +222,7 @@ def test_a_short_run_has_images_of_all_classes(folder):
     assert data.test.labels().tolist() == [0, 1]
 
 
-def test_every_rank_of_a_node_hears_what_is_wrong(tmp_path):
+def test_a_scan_error_is_raised_on_every_rank_of_a_node(tmp_path):
     source = ImageFolder(train="train", root=str(_with(tmp_path / "a", [])))
 
     def refused(comm):

@@ -1,3 +1,5 @@
+"""Tests loading LIBSVM files, in dense and sparse storage."""
+
 from __future__ import annotations
 
 import bz2
@@ -159,7 +161,7 @@ def test_the_real_sets(data_root, train, test, shape):
     assert data.spec.n_outputs == 2
 
 
-def test_measured_values_are_no_classes_unless_asked_for(tmp_path):
+def test_continuous_labels_need_an_explicit_task(tmp_path):
     text = "".join(f"{i / 7:.3f} 1:{i}\n" for i in range(60))
     config = write(tmp_path, text)
     with pytest.raises(DataError, match=r"60 distinct labels .* data.task = \"regression\""):
@@ -171,7 +173,7 @@ def test_measured_values_are_no_classes_unless_asked_for(tmp_path):
 
 
 @pytest.mark.parametrize("task", ["classification", "regression"])
-def test_what_stays_sparse_is_the_same(tmp_path, monkeypatch, task):
+def test_sparse_storage_gives_the_same_batches_as_dense(tmp_path, monkeypatch, task):
     """A set that would take gigabytes as a dense one takes what is in it."""
     draw = np.random.default_rng(0)
     lines = []
@@ -188,13 +190,13 @@ def test_what_stays_sparse_is_the_same(tmp_path, monkeypatch, task):
         assert data.spec == dense.spec
         ordered = SampleOrder(40, 0, 0, 1).next(40).indices
         for chosen in (ordered, np.array([39, 0, 0, 17]), np.array([0])):
-            for own, plain in zip(
+            for sparse, plain in zip(
                 data.train.batch(chosen, 0), dense.train.batch(chosen, 0), strict=True
             ):
-                assert own.equal(plain)
+                assert sparse.equal(plain)
 
 
-def test_what_cannot_fit_is_refused_at_once_and_a_mark_is_skipped(tmp_path):
+def test_oversized_data_is_rejected_and_a_bom_is_skipped(tmp_path):
     with pytest.raises(DataError, match=r"2,000 examples with 999,999,999 features .* GB free"):
         load(write(tmp_path, "1 999999999:1\n-1 1:1\n" * 500))
     with pytest.raises(DataError, match="index 99999999999999999999 is beyond"):
@@ -202,32 +204,32 @@ def test_what_cannot_fit_is_refused_at_once_and_a_mark_is_skipped(tmp_path):
     assert load(write(tmp_path, "\ufeff" + LINES)).spec.n_outputs == 2
 
 
-def test_data_that_were_written_anew_are_remarked(tmp_path, monkeypatch):
+def test_a_changed_data_file_gets_a_warning(tmp_path, monkeypatch):
     lines = [f"{i % 2} 1:{i} 2:{i % 5}\n" for i in range(40)]
     file, run = tmp_path / "a", tmp_path / "run"
     file.write_text("".join(lines))
     tree = {"data": {"kind": "libsvm", "root": str(tmp_path), "train": "a"}}
     tree |= {"model": {"kind": "logistic"}, "lr": {"base": 0.01}, "record": {"progress": "none"}}
 
-    def remarks(steps: int) -> list[str]:
+    def notes(steps: int) -> list[str]:
         loaded = from_mapping(tree | {"train": {"steps": steps}})
         options = Options(out=run, resume="auto")
         run_threads(1, lambda comm: run_on(World(comm), loaded, options))
         return [line["text"] for line in read(run / "metrics.jsonl") if line["kind"] == "note"]
 
-    remarks(1)
-    assert "anew" not in " ".join(remarks(2))
+    notes(1)
+    assert "anew" not in " ".join(notes(2))
     file.write_text("".join(reversed(lines)))
     os.utime(file, (1e9, 1e9))
-    told = f"data.train: {file} was written anew since this run last started"
-    assert told in " ".join(remarks(3))
+    warning = f"data.train: {file} was written anew since this run last started"
+    assert warning in " ".join(notes(3))
 
     def meanwhile(session):
         os.utime(file, (2e9, 2e9))
         return run_training(session)
 
-    before = len(remarks(4))
+    before = len(notes(4))
     monkeypatch.setattr(entrypoint, "run_training", meanwhile)
-    of_this_start = remarks(5)[before:]
-    assert [told in text for text in of_this_start].count(True) == 1
-    assert told in of_this_start[-1]
+    of_this_start = notes(5)[before:]
+    assert [warning in text for text in of_this_start].count(True) == 1
+    assert warning in of_this_start[-1]

@@ -1,3 +1,5 @@
+"""Tests the non-IID partitions and the train/validation split."""
+
 from __future__ import annotations
 
 import numpy as np
@@ -83,11 +85,11 @@ def test_schedules_end_with_a_run_in_steps_also_where_shards_are_used_up():
 
     def body(comm):
         with open_session(from_mapping(tree), World(comm), Options(dry_run=True)) as session:
-            taken = sum(session.loader.next(50).batch_global for _ in range(30))
-            return session.clock.total_samples, taken
+            consumed = sum(session.loader.next(50).batch_global for _ in range(30))
+            return session.clock.total_samples, consumed
 
-    (schedule, taken), _ = run_threads(2, body)
-    assert schedule == taken < 30 * 50
+    (schedule, consumed), _ = run_threads(2, body)
+    assert schedule == consumed < 30 * 50
 
 
 def test_hold_out_takes_its_share_of_every_class_and_never_changes():
@@ -98,9 +100,9 @@ def test_hold_out_takes_its_share_of_every_class_and_never_changes():
     assert np.array_equal(test, hold_out(labels, 100, 0.2)[1])
 
 
-@pytest.mark.parametrize(("fraction", "held"), [(0.1, "none"), (0.95, "all")])
-def test_nothing_left_to_evaluate_or_to_train_on_is_refused(fraction, held):
+@pytest.mark.parametrize(("fraction", "amount"), [(0.1, "none"), (0.95, "all")])
+def test_nothing_left_to_evaluate_or_to_train_on_is_refused(fraction, amount):
     """Five samples of each class round to none of them, or to all."""
     labels = np.arange(10) % 2
-    with pytest.raises(DataError, match=f"{fraction} of each class holds out {held} of the 10"):
+    with pytest.raises(DataError, match=f"{fraction} of each class holds out {amount} of the 10"):
         hold_out(labels, 10, fraction)

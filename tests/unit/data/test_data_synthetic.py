@@ -1,3 +1,5 @@
+"""Tests that synthetic datasets follow their teacher models."""
+
 from __future__ import annotations
 
 import numpy as np

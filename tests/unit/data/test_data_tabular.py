@@ -1,4 +1,4 @@
-"""Tables as people save them: each is read right, or refused with the key that helps."""
+"""Tests that CSV and Parquet tables are read correctly, or rejected with a helpful key."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def rows_of(data):
     parts = []
     for samples in (data.train, data.test):
         inputs, targets = samples.batch(np.arange(len(samples)), 0)
-        found, spec = data.found, data.spec
-        inputs = inputs.numpy() * found["std"] + found["mean"]
+        inferred, spec = data.found, data.spec
+        inputs = inputs.numpy() * inferred["std"] + inferred["mean"]
         targets = targets.numpy() * spec.target_std + spec.target_mean
         parts.append(np.hstack([inputs, targets]))
     rows = np.concatenate(parts)
@@ -79,17 +79,17 @@ def rows_of(data):
 
 
 @pytest.mark.parametrize("kind", SAVED)
-def test_tables_as_people_save_them(kind, tmp_path):
+def test_common_csv_dialects_are_read_or_rejected_with_a_key(kind, tmp_path):
     content, key = SAVED[kind]
-    given = saved(tmp_path, content)
+    fields = saved(tmp_path, content)
     if key:
         with pytest.raises((DataError, ConfigError)) as caught:
-            load(NamedColumns(**given))
-        told = re.sub(r"[{}\" =]", "", str(caught.value))
+            load(NamedColumns(**fields))
+        message = re.sub(r"[{}\" =]", "", str(caught.value))
         for name, value in key.get("options", key).items():
-            assert name in told
-            assert str(value) in told or isinstance(value, list | bool)
-    data = load(NamedColumns(**given, **key))
+            assert name in message
+            assert str(value) in message or isinstance(value, list | bool)
+    data = load(NamedColumns(**fields, **key))
     assert rows_of(data) == pytest.approx(np.array(ROWS), rel=1e-5, abs=1e-3)
     assert data.columns.startswith(("price from size, age", "price from Größe, age"))
 
@@ -98,36 +98,36 @@ def test_parquet_with_and_without_an_index(tmp_path):
     pytest.importorskip("pyarrow")
     frame = pandas.DataFrame(ROWS, columns=["size", "age", "price"])
     frame["name"] = "x"
-    given = {
+    fields = {
         "train": str(tmp_path / "houses.parquet"),
         "targets": "price",
         "inputs": ["size", "age"],
     }
-    for one in (frame, frame[::-1], frame.set_index("age")):
-        one.to_parquet(given["train"])
-        assert rows_of(load(NamedColumns(**given))) == pytest.approx(
+    for variant in (frame, frame[::-1], frame.set_index("age")):
+        variant.to_parquet(fields["train"])
+        assert rows_of(load(NamedColumns(**fields))) == pytest.approx(
             np.array(ROWS), rel=1e-5, abs=1e-3
         )
 
 
 def test_a_number_that_can_be_read_in_two_ways_is_refused(tmp_path):
     text = "size;price\n" + "".join(f"{i};{i + 1}.500\n" for i in range(40))
-    given = saved(tmp_path, text)
+    fields = saved(tmp_path, text)
     with pytest.raises(DataError, match=r'price holds 1\.500.* decimal = "\." .* thousands = "\."'):
-        load(NamedColumns(**given))
-    data = load(NamedColumns(**given, options={"thousands": "."}))
+        load(NamedColumns(**fields))
+    data = load(NamedColumns(**fields, options={"thousands": "."}))
     assert rows_of(data)[0].tolist() == pytest.approx([0, 1500], abs=1e-3)
 
 
 def test_a_comma_that_may_stand_between_thousands_is_refused(tmp_path):
     text = "size;price\n" + "".join(f"{i};{i + 1},500\n" for i in range(40))
-    given = saved(tmp_path, text)
+    fields = saved(tmp_path, text)
     with pytest.raises(DataError, match=r'decimal = ",".* or .*thousands = ","'):
-        load(NamedColumns(**given))
+        load(NamedColumns(**fields))
 
 
 @pytest.mark.parametrize(
-    ("text", "keys", "told"),
+    ("text", "keys", "message"),
     [
         (NAMES, {}, "has no rows"),
         (
@@ -153,15 +153,15 @@ def test_a_comma_that_may_stand_between_thousands_is_refused(tmp_path):
         ("PK\x03\x04", {}, "save the sheet as CSV"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(text, keys, told, tmp_path):
-    with pytest.raises((DataError, ConfigError), match=told):
+def test_unusable_tables_and_keys_are_rejected(text, keys, message, tmp_path):
+    with pytest.raises((DataError, ConfigError), match=message):
         load(NamedColumns(**saved(tmp_path, text), **keys))
 
 
-def test_words_are_a_0_or_1_for_each_and_classes_by_the_alphabet(tmp_path):
+def test_text_columns_are_one_hot_and_classes_are_sorted(tmp_path):
     text = "kind,city,size\n" + "".join(f"{'ab'[i % 2]},{'RKL'[i % 3]}.,{i}\n" for i in range(60))
-    given = saved(tmp_path, text) | {"standardise": False}
-    data = load(NamedColumns(**given | {"targets": "kind"}))
+    fields = saved(tmp_path, text) | {"standardise": False}
+    data = load(NamedColumns(**fields | {"targets": "kind"}))
     inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
     assert (data.classes, data.spec.n_outputs, inputs.shape[1]) == (["a", "b"], 2, 4)
     assert (inputs[:, 3] % 2).tolist() == targets.tolist()
@@ -171,11 +171,11 @@ def test_words_are_a_0_or_1_for_each_and_classes_by_the_alphabet(tmp_path):
 
 def test_a_held_out_file_changes_no_input_and_no_task(tmp_path):
     city = "city,flat,size\n"
-    given = saved(tmp_path, city + "".join(f"{'RKL'[i % 3]}.,0.1,{i}\n" for i in range(40)))
-    given |= {"targets": "size", "test": str(tmp_path / "new.csv")}
+    fields = saved(tmp_path, city + "".join(f"{'RKL'[i % 3]}.,0.1,{i}\n" for i in range(40)))
+    fields |= {"targets": "size", "test": str(tmp_path / "new.csv")}
     rows = [f"{'KO'[i % 2]}.,0.2,{i % 9}\n" for i in range(200)]
     (tmp_path / "new.csv").write_text(city + "".join(rows))
-    data = load(NamedColumns(**given))
+    data = load(NamedColumns(**fields))
     inputs = data.test.batch(np.arange(2), 0)[0].numpy() * data.found["std"] + data.found["mean"]
     assert inputs == pytest.approx(np.array([[1, 0, 0, 0.2], [0, 0, 0, 0.2]]), abs=1e-6)
     assert data.columns == (
@@ -184,17 +184,17 @@ def test_a_held_out_file_changes_no_input_and_no_task(tmp_path):
     assert data.spec.task == "regression", "as the training file has it"
 
 
-def test_a_model_is_measured_on_other_files_with_the_words_and_classes_that_it_learnt(tmp_path):
+def test_other_files_are_encoded_with_the_trained_categories_and_classes(tmp_path):
     text = "kind,city\n" + "".join(f"{i % 3},{'RKL'[i % 3]}.\n" for i in range(60))
-    given = saved(tmp_path, text) | {"targets": "kind"}
-    found = load(NamedColumns(**given)).found
+    fields = saved(tmp_path, text) | {"targets": "kind"}
+    inferred = load(NamedColumns(**fields)).found
     saved(tmp_path, "kind,city\n" + "".join(f"{1 + i % 2},{'KL'[i % 2]}.\n" for i in range(40)))
-    data = load(NamedColumns(**given | found))
+    data = load(NamedColumns(**fields | inferred))
     inputs, targets = data.train.batch(np.arange(len(data.train)), 0)
     assert (data.classes, inputs.shape[1], data.spec.n_outputs) == (["0", "1", "2"], 3, 3)
     assert (inputs[:, :2].argmax(1) + 1).tolist() == targets.tolist()
     with pytest.raises(DataError, match=r"kind holds 1, and data.classes are 0, 2"):
-        load(NamedColumns(**given | found | {"classes": ["0", "2"]}))
+        load(NamedColumns(**fields | inferred | {"classes": ["0", "2"]}))
 
 
 def test_statistics_are_those_of_the_training_rows(tmp_path):
@@ -224,11 +224,11 @@ def test_whole_numbers_are_classes_where_they_are_few(column, keys, task, questi
 
 
 def test_a_price_is_learnt_at_the_first_try_and_its_error_is_in_its_unit(tmp_path, monkeypatch):
-    own = types.ModuleType("own_numbers")
-    own.mae = lambda outputs, targets: {
+    module = types.ModuleType("own_numbers")
+    module.mae = lambda outputs, targets: {
         "mae": float((outputs - targets).abs().mean()), "largest": float(targets.max())
     }  # fmt: skip
-    monkeypatch.setitem(sys.modules, "own_numbers", own)
+    monkeypatch.setitem(sys.modules, "own_numbers", module)
     tree = {
         "data": {"kind": "table", **saved(tmp_path, PLAIN)}, "model": {"kind": "mlp"},
         "lr": {"base": 0.01}, "batch": {"batch_global": 8}, "train": {"epochs": 40},
@@ -253,17 +253,17 @@ NAMED_ROWS = "name," + NAMES + "".join(f"{'n' * (n + 2)},{n}.5,{7 - n},{n}00\n" 
     "last", ["Total,18,27,1500", "Summe,18,27,1500", ",18,27,1500", "Alle,,,1500", "Mean,3,4.5,250"]
 )
 def test_a_totals_row_is_refused_in_a_small_table_of_names(last, tmp_path):
-    given = saved(tmp_path, NAMED_ROWS + last) | {"leave_out": ["name"]}
+    fields = saved(tmp_path, NAMED_ROWS + last) | {"leave_out": ["name"]}
     with pytest.raises(DataError, match="sums.* nrows = 6 } leaves it out, 7 keeps it"):
-        load(NamedColumns(**given))
-    assert rows_of(load(NamedColumns(**given, options={"nrows": 6})))[-1] == pytest.approx(
+        load(NamedColumns(**fields))
+    assert rows_of(load(NamedColumns(**fields, options={"nrows": 6})))[-1] == pytest.approx(
         [5.5, 2, 500]
     )
 
 
 def test_one_number_that_equals_a_sum_makes_no_totals_row(tmp_path):
-    given = saved(tmp_path, NAMED_ROWS + "last,18,1,50") | {"leave_out": ["name"]}
-    assert rows_of(load(NamedColumns(**given)))[-1] == pytest.approx([18, 1, 50], rel=1e-5)
+    fields = saved(tmp_path, NAMED_ROWS + "last,18,1,50") | {"leave_out": ["name"]}
+    assert rows_of(load(NamedColumns(**fields)))[-1] == pytest.approx([18, 1, 50], rel=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -312,12 +312,12 @@ def test_a_first_column_named_like_the_mark_of_a_binary_format(name, tmp_path):
 
 def test_a_folder_of_parquet_files(tmp_path):
     pytest.importorskip("pyarrow")
-    given = NamedColumns(train=str(tmp_path), targets="price")
+    fields = NamedColumns(train=str(tmp_path), targets="price")
     with pytest.raises(DataError, match="a folder without Parquet files"):
-        load(given)
+        load(fields)
     frame = pandas.DataFrame(ROWS, columns=["size", "age", "price"]).assign(age=[3, 9] * 20)
     frame.to_parquet(tmp_path, partition_cols=["age"])
-    assert rows_of(load(given)) == pytest.approx(frame.to_numpy(), rel=1e-5)
+    assert rows_of(load(fields)) == pytest.approx(frame.to_numpy(), rel=1e-5)
 
 
 @pytest.mark.parametrize("cell", [[1, 2], {"a": 1}, b"\xff"])
@@ -330,12 +330,12 @@ def test_parquet_cells_that_are_no_single_values(cell, tmp_path):
 
 def test_dropped_rows_are_counted_and_none_can_be_a_class(tmp_path):
     rows = [f"{n if n != 4 else ''},{['None', 'Mild', 'Severe'][n % 3]}\n" for n in range(60)]
-    given = saved(tmp_path, "size,price\n" + "".join(rows)) | {"drop_empty": True}
-    assert load(NamedColumns(**given)).columns == (
+    fields = saved(tmp_path, "size,price\n" + "".join(rows)) | {"drop_empty": True}
+    assert load(NamedColumns(**fields)).columns == (
         "price from size; dropped 21 of 60 rows for empty cells in size (1), price (20); NA, None "
         "and null count as empty unless data.options = { keep_default_na = false }"
     )
-    data = load(NamedColumns(**given, options={"keep_default_na": False}))
+    data = load(NamedColumns(**fields, options={"keep_default_na": False}))
     assert (data.classes, len(data.train) + len(data.test)) == (["Mild", "None", "Severe"], 59)
 
 
@@ -351,9 +351,9 @@ def test_both_forms_of_an_accent_are_one_category_class_and_column(tmp_path):
     assert load(NamedColumns(**saved(tmp_path, text))).found["words"] == {
         "city": ["Lyon", COMPOSED]
     }
-    given = saved(tmp_path, text.replace("city", DECOMPOSED))
+    fields = saved(tmp_path, text.replace("city", DECOMPOSED))
     for name in (COMPOSED, DECOMPOSED):
-        assert load(NamedColumns(**given | {"targets": name})).classes == ["Lyon", COMPOSED]
+        assert load(NamedColumns(**fields | {"targets": name})).classes == ["Lyon", COMPOSED]
 
 
 @pytest.mark.parametrize("learnt", [[DECOMPOSED, "Lyon"], [DECOMPOSED, "Lyon", COMPOSED]])
@@ -367,10 +367,10 @@ def test_a_released_run_keeps_its_decomposed_categories(learnt, tmp_path):
 
 
 @pytest.mark.parametrize("other", ["LYON", "Lyon.", "\uff2cyon", "Lyon\u200b"])
-def test_similar_spellings_get_a_remark(other, tmp_path):
-    given = saved(tmp_path, cities("Lyon", "Rome", other))
+def test_similar_spellings_get_a_warning(other, tmp_path):
+    fields = saved(tmp_path, cities("Lyon", "Rome", other))
     pair = " and ".join(map(repr, sorted(["Lyon", other])))
     for target in ("price", "city"):
-        assert load(NamedColumns(**given | {"targets": target})).columns.endswith(
+        assert load(NamedColumns(**fields | {"targets": target})).columns.endswith(
             f"; check the spelling in city: {pair} count as different categories"
         )

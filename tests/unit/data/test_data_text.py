@@ -1,3 +1,5 @@
+"""Tests byte- and character-level text datasets."""
+
 from __future__ import annotations
 
 import bz2
@@ -36,19 +38,19 @@ def test_windows_hold_the_text(tmp_path, monkeypatch, ending, tokens, piece_byte
         root=str(tmp_path), train="prose.txt", tokens=tokens, context=8, test_fraction=0.25
     )
     data = load(config)
-    whole = PROSE.encode().decode("latin-1") if tokens == "byte" else PROSE
+    text = PROSE.encode().decode("latin-1") if tokens == "byte" else PROSE
     vocabulary = "".join(map(chr, range(256))) if tokens == "byte" else "".join(sorted({*PROSE}))
     assert data.spec == Spec("language", (8,), "int64", len(vocabulary))
-    border = len(whole) - int(len(whole) * 0.25)
-    held = whole[border:]
-    assert decode(data, vocabulary) == held[: len(data.test) * 8 + 1]
-    assert len(data.test) == (len(held) - 1) // 8
+    border = len(text) - int(len(text) * 0.25)
+    test_text = text[border:]
+    assert decode(data, vocabulary) == test_text[: len(data.test) * 8 + 1]
+    assert len(data.test) == (len(test_text) - 1) // 8
     shift = data.train.shift(3)
     inputs, targets = data.train.batch(np.array([5, 0]), 3)
     for row, start in enumerate((shift + 5 * 8, shift)):
-        assert "".join(vocabulary[t] for t in inputs[row]) == whole[start : start + 8]
-        assert "".join(vocabulary[t] for t in targets[row]) == whole[start + 1 : start + 9]
-    assert data.nbytes == len(whole)
+        assert "".join(vocabulary[t] for t in inputs[row]) == text[start : start + 8]
+        assert "".join(vocabulary[t] for t in targets[row]) == text[start + 1 : start + 9]
+    assert data.nbytes == len(text)
 
 
 def test_a_plain_file_by_bytes_is_mapped_not_read(tmp_path):

@@ -1,4 +1,4 @@
-"""Items that are dictionaries, as those of Hugging Face's data sets."""
+"""Tests datasets with dictionary items, such as Hugging Face's."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hpctrain.models.config import Mlp
 
 
 class Columns:
-    """Has the verbs of `datasets.Dataset` that hpctrain calls, and answers as that does."""
+    """A fake `datasets.Dataset` with the methods that hpctrain calls."""
 
     def __init__(self, columns, form=None, features=None):
         self.columns, self.format, self.features = columns, {"type": form}, features or {}
@@ -58,33 +58,33 @@ COLUMNS = {
 
 @pytest.fixture(autouse=True)
 def module(monkeypatch):
-    made = types.ModuleType("hub")
-    made.make = lambda: Columns(COLUMNS)
+    hub = types.ModuleType("hub")
+    hub.make = lambda: Columns(COLUMNS)
     named = types.SimpleNamespace(names=["cat", "dog", "owl", "rat"])
-    made.named = lambda: Columns(COLUMNS, features={"label": named})
-    made.pairs = lambda: [(1.0, 2.0)] * 9
-    made.plain = lambda: [{"x": [1.0, 2.0], "label": i % 2} for i in range(9)]
-    made.parts = lambda *names: {name: Columns(COLUMNS) for name in names}
-    made.two = lambda: made.parts("train", "test")
-    made.three = lambda: made.parts("train", "validation", "test")
-    monkeypatch.setitem(sys.modules, "hub", made)
+    hub.named = lambda: Columns(COLUMNS, features={"label": named})
+    hub.pairs = lambda: [(1.0, 2.0)] * 9
+    hub.plain = lambda: [{"x": [1.0, 2.0], "label": i % 2} for i in range(9)]
+    hub.parts = lambda *names: {name: Columns(COLUMNS) for name in names}
+    hub.two = lambda: hub.parts("train", "test")
+    hub.three = lambda: hub.parts("train", "validation", "test")
+    monkeypatch.setitem(sys.modules, "hub", hub)
 
 
 def data(name="make", inputs="x", targets="label", **keys):
     return load(CustomData(kind=f"hub:{name}", inputs=inputs, targets=targets, **keys))
 
 
-def test_two_names_make_pairs_and_the_rest_is_found():
-    found = data()
-    assert found.spec == Spec("classification", (3,), "float32", 3)
-    inputs, targets = found.train.batch(np.arange(24), 0)
-    assert (inputs[:, 0] % 3).tolist() == targets.tolist() == found.train.labels().tolist()
+def test_two_field_names_make_pairs_and_the_spec_is_inferred():
+    sets = data()
+    assert sets.spec == Spec("classification", (3,), "float32", 3)
+    inputs, targets = sets.train.batch(np.arange(24), 0)
+    assert (inputs[:, 0] % 3).tolist() == targets.tolist() == sets.train.labels().tolist()
     assert data("plain").spec == Spec("classification", (2,), "float32", 2)
 
 
 def test_classes_have_the_names_that_the_data_set_knows():
-    found = data("named")
-    assert (found.spec.n_outputs, found.classes) == (4, ["cat", "dog", "owl", "rat"])
+    sets = data("named")
+    assert (sets.spec.n_outputs, sets.classes) == (4, ["cat", "dog", "owl", "rat"])
 
 
 def test_pictures_come_on_the_scale_0_to_1():
@@ -96,12 +96,12 @@ def test_pictures_come_on_the_scale_0_to_1():
 
 
 def test_several_numbers_are_a_vector_and_others_a_dictionary():
-    found = data(inputs=["age", "size"], targets=["size"])
-    assert found.spec == Spec("regression", (2,), "float32", 1)
-    inputs, targets = found.train.batch(np.arange(24), 0)
+    sets = data(inputs=["age", "size"], targets=["size"])
+    assert sets.spec == Spec("regression", (2,), "float32", 1)
+    inputs, targets = sets.train.batch(np.arange(24), 0)
     assert torch.equal(inputs[:, 0], 20 + 2 * targets[:, 0])
     inputs, targets = data(inputs=["x", "age"]).train.batch(np.arange(5), 0)
-    assert {name: tuple(one.shape) for name, one in inputs.tree.items()} == {
+    assert {name: tuple(tensor.shape) for name, tensor in inputs.tree.items()} == {
         "x": (5, 3),
         "age": (5,),
     }
@@ -109,53 +109,53 @@ def test_several_numbers_are_a_vector_and_others_a_dictionary():
 
 
 def test_sets_with_names_are_the_training_and_the_held_out_one():
-    found = data("two")
-    assert (len(found.train), len(found.test)) == (N, N)
+    sets = data("two")
+    assert (len(sets.train), len(sets.test)) == (N, N)
     with pytest.raises(ConfigError, match=r'of train, validation, test; .* found\["validation"\]'):
         data("three")
 
 
-def test_without_names_the_message_says_which_there_are():
+def test_without_field_names_the_error_lists_the_fields():
     spec = load(CustomData(kind="hub:plain")).spec
-    told = r"items are dictionaries \(x, label\): name them with `inputs` and `targets`"
-    with pytest.raises(ConfigError, match=told):
+    message = r"items are dictionaries \(x, label\): name them with `inputs` and `targets`"
+    with pytest.raises(ConfigError, match=message):
         Mlp().build(spec)
 
 
 def test_a_model_that_takes_pairs_gets_the_one_field_beside_the_label():
-    table = CustomData(kind="hub:plain")
-    found = load(table.in_pairs())
-    assert found.spec == Spec("classification", (2,), "float32", 2)
-    assert found.found == {"inputs": "x", "targets": "label"}
-    assert found.question == "label from x"
-    inputs, targets = found.train.batch(np.arange(4), 0)
+    config = CustomData(kind="hub:plain")
+    sets = load(config.in_pairs())
+    assert sets.spec == Spec("classification", (2,), "float32", 2)
+    assert sets.found == {"inputs": "x", "targets": "label"}
+    assert sets.question == "label from x"
+    inputs, targets = sets.train.batch(np.arange(4), 0)
     named = load(CustomData(kind="hub:plain", inputs="x", targets="label")).train.batch(
         np.arange(4), 0
     )
     assert torch.equal(inputs, named[0])
     assert torch.equal(targets, named[1])
-    assert load(table).spec.task == "own"  # a model of one's own takes them as they are
+    assert load(config).spec.task == "own"  # a custom model takes them as they are
     with pytest.raises(DataError, match="'Ada'"):  # of several fields none is chosen
         load(CustomData(kind="hub:make").in_pairs())
 
 
 @pytest.mark.parametrize(
-    ("keys", "told"),
+    ("keys", "message"),
     [
         ({"inputs": "y"}, "items have no field y; they have x, picture, label"),
         ({"inputs": ["age", "name"]}, r'the field name holds text \("Ada"\)'),
         ({"name": "pairs"}, "an item of these data is a tuple: drop both keys"),
     ],
 )
-def test_what_is_wrong(keys, told):
-    with pytest.raises(ConfigError, match=told):
+def test_invalid_datasets_are_rejected(keys, message):
+    with pytest.raises(ConfigError, match=message):
         data(**keys)
 
 
 def test_an_empty_field_is_named():
-    found = data(inputs=["age", "gap"])
+    sets = data(inputs=["age", "gap"])
     with pytest.raises(DataError, match="the field gap is empty in some items"):
-        found.train.batch(np.arange(24), 0)
+        sets.train.batch(np.arange(24), 0)
 
 
 def test_one_name_alone_or_beside_collate_is_refused():

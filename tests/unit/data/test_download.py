@@ -79,9 +79,9 @@ def server(tmp_path, monkeypatch):
 def data(capsys, monkeypatch):
     """Runs the command; returns its exit code and all that it printed."""
 
-    def run(*words):
+    def run(*argv):
         monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
-        return run_command_line(["data", *words]), "".join(capsys.readouterr())
+        return run_command_line(["data", *argv]), "".join(capsys.readouterr())
 
     return run
 
@@ -224,17 +224,17 @@ def test_what_a_killed_download_left_is_removed_later(data):
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_leaves_nothing(number, server, tmp_path):
-    asked = threading.Event()
-    server.answer = lambda handler: (asked.set(), stall(handler))
+    requested = threading.Event()
+    server.answer = lambda handler: (requested.set(), stall(handler))
     code = (
         "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
         "from hpctrain.__main__ import main; main()"
     )
-    words = ["data", "w8a", "--mirror", server.url, "--root", str(tmp_path)]
+    argv = ["data", "w8a", "--mirror", server.url, "--root", str(tmp_path)]
     with subprocess.Popen(
-        [sys.executable, "-c", code, *words], cwd=ROOT, stderr=subprocess.PIPE, text=True
+        [sys.executable, "-c", code, *argv], cwd=ROOT, stderr=subprocess.PIPE, text=True
     ) as process:
-        assert asked.wait(60)
+        assert requested.wait(60)
         assert len(files()) == 1
         process.send_signal(number)
         assert "Traceback" not in process.communicate(timeout=60)[1]

@@ -1,3 +1,5 @@
+"""Tests the prefetching training data loader."""
+
 from __future__ import annotations
 
 import threading
@@ -42,24 +44,24 @@ def test_background_batches_are_those_of_the_foreground(prefetch):
 
 
 @pytest.mark.parametrize("prefetch", [0, 2])
-def test_samples_left_is_kept_to_and_nothing_is_made_beyond(prefetch):
-    made: list[int] = []
+def test_samples_left_limits_batches_and_prefetching(prefetch):
+    loaded: list[int] = []
 
     class Counting(ArraySamples):
         def batch(self, indices, epoch):
-            made.append(len(indices))
+            loaded.append(len(indices))
             return super().batch(indices, epoch)
 
-    left, taken = 27, []
+    left, served = 27, []
     with loader(Counting(numbered().inputs, numbered().targets), prefetch=prefetch) as source:
         while left:
-            taken += numbers(batch := source.next(10, left))
+            served += numbers(batch := source.next(10, left))
             left -= batch.batch_global
-    assert taken == numbers(loader(prefetch=0).next(27))
-    assert made == [10, 10, 7]
+    assert served == numbers(loader(prefetch=0).next(27))
+    assert loaded == [10, 10, 7]
 
 
-def test_state_is_what_was_served_not_what_was_made_ahead():
+def test_state_excludes_prefetched_batches():
     with loader(prefetch=4) as first:
         for _ in range(3):
             first.next(8)
@@ -124,58 +126,58 @@ def test_an_impossible_request_is_refused_by_next():
 def test_close_joins_the_thread():
     before = set(threading.enumerate())  # other tests may have left some behind
 
-    def mine() -> list[str]:
+    def new_threads() -> list[str]:
         return [thread.name for thread in set(threading.enumerate()) - before]
 
     with loader(prefetch=2) as source:
         source.next(5)
-        assert [name.startswith("hpctrain-loader") for name in mine()] == [True]
+        assert [name.startswith("hpctrain-loader") for name in new_threads()] == [True]
     source.close()
-    assert mine() == []
+    assert new_threads() == []
     with loader(prefetch=0) as source:
         source.next(5)
-        assert mine() == []
+        assert new_threads() == []
 
 
-def test_a_batch_made_ahead_is_ready_when_it_is_asked_for():
-    made = threading.Event()
+def test_the_next_batch_is_prefetched_in_the_background():
+    loaded = threading.Event()
     calls = []
 
     class Watched(ArraySamples):
         def batch(self, indices, epoch):
             calls.append(threading.current_thread() is threading.main_thread())
             if len(calls) == 2:
-                made.set()
+                loaded.set()
             return super().batch(indices, epoch)
 
     with loader(Watched(numbered().inputs, numbered().targets), prefetch=1) as source:
         source.next(5)
-        assert made.wait(20)  # nobody asked for the second batch
+        assert loaded.wait(20)  # nobody asked for the second batch
     assert not any(calls)
 
 
 @pytest.mark.parametrize("processes", [0, 4])
-def test_one_part_waits_on_the_gpu_however_many_batches_are_ahead(processes, monkeypatch):
-    sent, made = [], threading.Semaphore(0)
+def test_only_one_micro_batch_is_prefetched_to_the_gpu(processes, monkeypatch):
+    sent, loaded = [], threading.Semaphore(0)
 
-    class Way:
+    class FakeCopier:
         def __init__(self, *_):
             self.enter = lambda: None
             self.send = lambda inputs, targets: sent.append(len(targets)) or SimpleNamespace()
 
     class Counted(ArraySamples):
         def stored(self, indices, epoch):
-            made.release()
+            loaded.release()
             return super().stored(indices, epoch)
 
-    monkeypatch.setattr("hpctrain.data.loader.ToDevice", Way)
+    monkeypatch.setattr("hpctrain.data.loader.ToDevice", FakeCopier)
     monkeypatch.setattr(torch.Tensor, "pin_memory", lambda self: self)
     samples = Counted(numbered().inputs, numbered().targets)
     options = {"processes": processes, "device": torch.device("cuda"), "micro_batch": 2}
     with loader(samples, **options) as source:
         source.next(3)
         for _ in range(1 + (2 * processes or 1)):
-            assert made.acquire(timeout=20)
+            assert loaded.acquire(timeout=20)
     assert sent == [2, 2]
 
 

@@ -1,7 +1,7 @@
-"""Data as they are: any nesting, sequences of unequal length, pixels and tokens that do not count.
+"""Tests training on nested batches, padded sequences and ignored targets.
 
-The mean runs over what counts on all ranks and in all micro-batches, so that every number of ranks
-ends where one process does.
+The loss is averaged over the counted targets of all ranks and micro-batches, so every world size
+gives the result of one process.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ class Sentences(Dataset):
 
     def __getitem__(self, row):
         draw = torch.Generator().manual_seed(row)
-        words = torch.randint(1, WORDS, (3 + row % 5,), generator=draw)
-        hidden = torch.arange(len(words)) % 3 == row % 3 - 1
-        return {"words": words.where(~hidden, 0), "labels": words.where(hidden, -100)}
+        tokens = torch.randint(1, WORDS, (3 + row % 5,), generator=draw)
+        hidden = torch.arange(len(tokens)) % 3 == row % 3 - 1
+        return {"words": tokens.where(~hidden, 0), "labels": tokens.where(hidden, -100)}
 
 
 def padded(items):
@@ -103,9 +103,9 @@ DATA = {
 
 @pytest.fixture(autouse=True)
 def module(monkeypatch):
-    made = types.ModuleType("users")
-    vars(made).update(MAKERS)
-    monkeypatch.setitem(sys.modules, "users", made)
+    users = types.ModuleType("users")
+    vars(users).update(MAKERS)
+    monkeypatch.setitem(sys.modules, "users", users)
 
 
 def train(folder, name, ranks, **batch):
@@ -126,8 +126,8 @@ def train(folder, name, ranks, **batch):
 def test_every_number_of_ranks_ends_as_one_process(name, tmp_path):
     alone, results = train(tmp_path / "1", name, 1)
     for label, ranks, micro in (("2", 2, {}), ("3", 3, {"micro_batch": 2})):
-        found, shared = train(tmp_path / label, name, ranks, **micro)
-        assert found == pytest.approx(alone, rel=1e-12)
+        actual, shared = train(tmp_path / label, name, ranks, **micro)
+        assert actual == pytest.approx(alone, rel=1e-12)
         assert shared == pytest.approx(results, rel=1e-12)
     assert min(alone.values()) < 0.95 * alone[1]
     assert ("accuracy" in results) == (name == "segmentation")
@@ -164,16 +164,16 @@ def test_a_regression_shows_its_error_in_the_unit_of_the_targets(tmp_path, capsy
     net.load_state_dict({"bias" if t.ndim == 1 else "weight": t for t in weights})
     inputs, targets = (part.double() for part in held_out)
     expected = F.mse_loss(net(inputs), targets).sqrt().item()
-    found = [line["rmse"] for line in lines(run, "eval")]
-    assert found[-1] == pytest.approx(expected, rel=1e-12)
-    assert outcomes[0].results["rmse"] == found[-1]
-    assert lines(run, "eval")[-1]["best"] == min(found)
-    told = f"rmse {expected:.4g}"
+    actual = [line["rmse"] for line in lines(run, "eval")]
+    assert actual[-1] == pytest.approx(expected, rel=1e-12)
+    assert outcomes[0].results["rmse"] == actual[-1]
+    assert lines(run, "eval")[-1]["best"] == min(actual)
+    text = f"rmse {expected:.4g}"
     output = capsys.readouterr().out
-    assert f" {told}" in output
+    assert f" {text}" in output
     assert "regression, 3 value(s) for each sample" in output
-    assert told in status_text.status(run)
-    assert load_history(run).extreme("rmse", smallest=True) == min(found)
+    assert text in status_text.status(run)
+    assert load_history(run).extreme("rmse", smallest=True) == min(actual)
     (again,) = run_threads(
         1, lambda comm: evaluate_run(read_file(run / "config.toml"), World(comm), run)
     )

@@ -1,4 +1,4 @@
-"""Data on a disk of the node: copied once, whole, and read there."""
+"""Tests staging data files on node-local disks."""
 
 from __future__ import annotations
 
@@ -31,46 +31,46 @@ def arrays(tmp_path):
 
 
 def on_two_nodes(source, size=4):
-    """The table of each rank, and what was told."""
-    told = []
+    """Stage the data on two nodes; return each rank's configuration and the log lines."""
+    logged = []
     try:
-        tables = run_threads(
-            size, lambda comm: staged(source, comm.node(), told.append), node_of=[0, 0, 1, 1]
+        configs = run_threads(
+            size, lambda comm: staged(source, comm.node(), logged.append), node_of=[0, 0, 1, 1]
         )
     except RankError as error:
         raise error.__cause__ from None
-    return tables, told
+    return configs, logged
 
 
 def test_files_are_copied_once_and_read_there(arrays, monkeypatch):
     monkeypatch.setenv("NEAR", str(arrays / "near"))
     names = {"inputs": "x.npy", "targets": "set.npz:y"}
     source = ArrayFiles(root=str(arrays / "shared"), stage="$NEAR", **names)
-    tables, told = on_two_nodes(source)
-    assert [line.split(",")[0] for line in told] == [
+    configs, logged = on_two_nodes(source)
+    assert [line.split(",")[0] for line in logged] == [
         f"data.stage: {count} file(s)" for count in (1, 1, 0, 0)
     ]
-    assert all(table.inputs.startswith(str(arrays / "near/hpctrain-")) for table in tables)
-    assert tables[3].targets.endswith("set.npz:y")
+    assert all(config.inputs.startswith(str(arrays / "near/hpctrain-")) for config in configs)
+    assert configs[3].targets.endswith("set.npz:y")
     shutil.rmtree(arrays / "shared")
-    inputs, targets = run_threads(1, lambda comm: tables[0].load(comm, 0))[0].train.batch(
+    inputs, targets = run_threads(1, lambda comm: configs[0].load(comm, 0))[0].train.batch(
         np.arange(3), 0
     )
     assert (inputs.shape, targets.shape) == ((3, 4), (3, 1))
 
 
-def test_what_has_changed_is_copied_again_and_what_was_cut_short_goes_on(arrays):
-    words = arrays / "words.txt"
-    words.write_text("ab" * 500)
+def test_a_changed_file_is_copied_again_without_leftovers(arrays):
+    file = arrays / "words.txt"
+    file.write_text("ab" * 500)
     source = Text(root=str(arrays), train="words.txt", stage=str(arrays / "near"))
     copy = Path(on_two_nodes(source)[0][0].train)
-    words.write_text("cd" * 600)
+    file.write_text("cd" * 600)
     on_two_nodes(source)
     assert copy.read_text() == "cd" * 600
     assert [path.name for path in copy.parent.iterdir()] == ["words.txt"], "nothing half copied"
 
 
-def test_what_has_gone_from_a_folder_goes_from_its_copy(tmp_path):
+def test_deleted_files_are_removed_from_the_staged_copy(tmp_path):
     """A node with yesterday's copy has the same images and classes as one without."""
     near, photos = tmp_path / "near", tmp_path / "photos"
     source = ImageFolder(root=str(tmp_path), train="photos", stage=str(near))
@@ -129,7 +129,7 @@ def test_folders_that_others_made_first_have_no_effect(tmp_path):
     (tmp_path / "photos/cat").mkdir(parents=True)
     (tmp_path / "photos/cat/1.png").write_text("cat")
     source = ImageFolder(root=str(tmp_path), train="photos", stage=str(near))
-    (first,) = {Path(table.train) for table in on_two_nodes(source)[0]}
+    (first,) = {Path(config.train) for config in on_two_nodes(source)[0]}
     assert first.parents[1].stat().st_mode & 0o777 == 0o700
     shutil.rmtree(near)
     (near / first.relative_to(near).parts[0]).mkdir(parents=True)
@@ -137,16 +137,16 @@ def test_folders_that_others_made_first_have_no_effect(tmp_path):
     open_to_all.chmod(0o777)
     (open_to_all / "files").symlink_to(home)
     (near / f"{open_to_all.name}-2").symlink_to(home)
-    found = [{Path(table.train) for table in on_two_nodes(source)[0]} for _ in range(2)]
-    assert found[0] == found[1]
-    (copy,) = found[0]
+    copies = [{Path(config.train) for config in on_two_nodes(source)[0]} for _ in range(2)]
+    assert copies[0] == copies[1]
+    (copy,) = copies[0]
     assert copy.parents[1].parent == near
     assert copy.parents[1].name not in (open_to_all.name, f"{open_to_all.name}-2")
     assert [path.name for path in home.iterdir()] == ["thesis.tex"]
     assert (home / "thesis.tex").read_text() == "three years of work"
 
 
-def test_what_is_wrong_is_said(arrays, monkeypatch):
+def test_an_unset_variable_and_a_full_disk_are_reported(arrays, monkeypatch):
     keys = {"root": str(arrays / "shared"), "inputs": "x.npy", "targets": "x.npy"}
     with pytest.raises(ConfigError, match=r"\$NOWHERE.*is not set"):
         on_two_nodes(ArrayFiles(stage="$NOWHERE/x", **keys))
@@ -159,7 +159,7 @@ def test_other_data_stay_where_they_are():
     assert staged(Digits(), None, print) == Digits()
 
 
-def test_a_run_is_the_same(arrays, tmp_path):
+def test_staging_does_not_change_the_losses(arrays, tmp_path):
     data = {"kind": "arrays", "root": str(arrays / "shared"), "inputs": "x.npy"}
     data |= {"targets": "set.npz:y"}
     losses = []

@@ -1,4 +1,4 @@
-"""Whatever a file holds, its own parser reads it as written or refuses it with a reason."""
+"""Property tests: each file parser reads any input correctly or rejects it with a reason."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ENDS = st.sampled_from(["\n", "\r\n", " \n", " # a comment 3:x\n", "\n\n"])
 
 @some
 @given(rows=ROWS, written=FORMATS, between=BETWEEN, end=ENDS, mark=st.sampled_from(["", "\ufeff"]))
-def test_libsvm_text_as_people_write_it(tmp_path, rows, written, between, end, mark):
+def test_libsvm_text_is_parsed_in_any_formatting(tmp_path, rows, written, between, end, mark):
     width = max((index for row in rows for index in row), default=0)
     lines = [
         between.join([str(1 + i % 2), *(f"{j}:{written(row[j])}" for j in sorted(row))]) + end
@@ -51,54 +51,54 @@ def read_or_refuse(config):
         return None
 
 
-def damaged(content: bytes, changes: list[tuple[float, int]], kept: float) -> bytes:
-    """With some bytes replaced, cut at a fraction of its length."""
+def damaged(content: bytes, changes: list[tuple[float, int]], fraction: float) -> bytes:
+    """Return the content with some bytes replaced, cut to a fraction of its length."""
     data = bytearray(content)
     for where, byte in changes:
         data[int(where * (len(data) - 1))] = byte
-    return bytes(data[: math.ceil(kept * len(data))])
+    return bytes(data[: math.ceil(fraction * len(data))])
 
 
 CHANGES = st.lists(st.tuples(st.floats(0, 1), st.integers(0, 255)), max_size=3)
-KEPT = st.one_of(st.just(1.0), st.floats(0, 1))
+FRACTION = st.one_of(st.just(1.0), st.floats(0, 1))
 
 
 @some
-@given(changes=CHANGES, kept=KEPT)
-def test_damaged_libsvm_text(tmp_path, changes, kept):
+@given(changes=CHANGES, fraction=FRACTION)
+def test_damaged_libsvm_text(tmp_path, changes, fraction):
     text = b"".join(b"%d 1:0.5 3:-2e1 17:%d\n" % (1 + i % 2, i) for i in range(12))
-    (tmp_path / "a").write_bytes(damaged(text, changes, kept))
+    (tmp_path / "a").write_bytes(damaged(text, changes, fraction))
     train = read_or_refuse(Libsvm(root=str(tmp_path), train="a", test="a"))
     if train is not None:
         assert train.batch(np.arange(len(train)), 0)[0].isfinite().all()
 
 
 @some
-@given(changes=CHANGES, kept=KEPT, part=st.sampled_from(["images-idx3", "labels-idx1"]))
-def test_damaged_idx_files(tmp_path, changes, kept, part):
+@given(changes=CHANGES, fraction=FRACTION, part=st.sampled_from(["images-idx3", "labels-idx1"]))
+def test_damaged_idx_files(tmp_path, changes, fraction, part):
     if not (tmp_path / "mnist").exists():
         write_mnist(tmp_path)
     images, labels = random_images(40, (6, 5)), np.arange(40, dtype=np.uint8) % 10
     for name, array in (("images-idx3", images), ("labels-idx1", labels)):
         (tmp_path / f"mnist/train-{name}-ubyte.gz").unlink(missing_ok=True)
-        whole = idx_bytes(array)
-        content = damaged(whole, changes, kept) if name == part else whole
+        intact = idx_bytes(array)
+        content = damaged(intact, changes, fraction) if name == part else intact
         (tmp_path / f"mnist/train-{name}-ubyte").write_bytes(content)
     train = read_or_refuse(Idx(root=str(tmp_path)))
     assert train is None or len(train) == 40
 
 
 @some
-@given(changes=CHANGES, kept=KEPT)
-def test_damaged_cifar_files(tmp_path, changes, kept):
+@given(changes=CHANGES, fraction=FRACTION)
+def test_damaged_cifar_files(tmp_path, changes, fraction):
     file = tmp_path / "cifar-10-batches-bin/data_batch_2.bin"
     if not file.exists():
         write_cifar(tmp_path)
         file.with_suffix(".whole").write_bytes(file.read_bytes())
-    file.write_bytes(damaged(file.with_suffix(".whole").read_bytes(), changes, kept))
+    file.write_bytes(damaged(file.with_suffix(".whole").read_bytes(), changes, fraction))
     sizes = {"train_files": 2, "records_per_file": 7}
     train = read_or_refuse(CifarBinary(root=str(tmp_path), **sizes))
-    assert (train is not None) or changes or kept < 1.0
+    assert (train is not None) or changes or fraction < 1.0
     if train is not None:
         assert (len(train), set(train.labels()) <= set(range(10))) == (14, True)
 
@@ -110,18 +110,18 @@ def test_damaged_cifar_files(tmp_path, changes, kept):
         min_size=1,
         max_size=8,
     ),
-    kept=KEPT,
+    fraction=FRACTION,
 )
-def test_a_record_that_was_cut_short(tmp_path, lines, kept):
+def test_a_truncated_metrics_file_yields_its_complete_lines(tmp_path, lines, fraction):
     """Every whole line comes back, whatever its text; numbers that JSON lacks as well."""
-    whole = [(to_json(line) + "\n").encode() for line in lines]
-    content = damaged(b"".join(whole), [], kept)
+    intact = [(to_json(line) + "\n").encode() for line in lines]
+    content = damaged(b"".join(intact), [], fraction)
     path = tmp_path / "metrics.jsonl"
     path.write_bytes(content)
-    complete = sum(len(content) >= sum(map(len, whole[: n + 1])) for n in range(len(whole)))
-    found = list(read(path))
-    assert len(found) == complete
-    for line, written in zip(found, lines, strict=False):
+    complete = sum(len(content) >= sum(map(len, intact[: n + 1])) for n in range(len(intact)))
+    rows = list(read(path))
+    assert len(rows) == complete
+    for line, written in zip(rows, lines, strict=False):
         json.dumps(line)
         for key, value in written.items():
             if isinstance(value, str) or math.isfinite(value):

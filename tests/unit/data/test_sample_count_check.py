@@ -1,4 +1,4 @@
-"""Nodes whose copies of the data differ are told before they cut different orders."""
+"""Tests that nodes with different copies of the data are rejected before training."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 def test_different_copies_are_refused(monkeypatch):
-    held = itertools.cycle([40, 36])
-    mine = types.ModuleType("mine")
+    counts = itertools.cycle([40, 36])
+    module = types.ModuleType("mine")
 
     def load():
-        count = next(held)
-        whole = TensorDataset(torch.ones(count, 3), torch.arange(count) % 2)
-        return whole, whole
+        count = next(counts)
+        dataset = TensorDataset(torch.ones(count, 3), torch.arange(count) % 2)
+        return dataset, dataset
 
-    mine.load = load
-    monkeypatch.setitem(sys.modules, "mine", mine)
+    module.load = load
+    monkeypatch.setitem(sys.modules, "mine", module)
     loaded = from_mapping(
         {
             "data": {"kind": "mine:load", "n_outputs": 2}, "model": {"kind": "logistic"},
             "lr": {"base": 0.1}, "batch": {"batch_global": 8}, "train": {"steps": 2},
         }
     )  # fmt: skip
-    said = r"different data: (40|36) training and .*; (40|36) training .* data\.stage"
-    with pytest.raises(RankError, match=said):
+    message = r"different data: (40|36) training and .*; (40|36) training .* data\.stage"
+    with pytest.raises(RankError, match=message):
         run_threads(
             2, lambda comm: run_on(World(comm), loaded, Options(dry_run=True)), node_of=[0, 1]
         )

@@ -1,3 +1,5 @@
+"""Tests the global batch sampler: coverage, resume, shards and minimum batch sizes."""
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -22,9 +24,9 @@ def orders(n: int, size: int, seed: int = 3, shards: Sequence[np.ndarray] | None
 
 def step(ranks: list[SampleOrder], batch_global: int, left: int | None = None) -> list[Slice]:
     """One step on every rank; what must be equal on all ranks is compared."""
-    slices = [order.next(batch_global, left) for order in ranks]
+    slices = [sampler.next(batch_global, left) for sampler in ranks]
     assert len({(s.epoch, s.batch_global, s.starts_epoch) for s in slices}) == 1
-    assert len({order.position for order in ranks}) == 1
+    assert len({sampler.position for sampler in ranks}) == 1
     assert slices[0].batch_global == sum(len(s.indices) for s in slices)
     assert 1 <= slices[0].batch_global <= batch_global
     return slices
@@ -41,47 +43,49 @@ def uneven_shards(n: int, size: int, seed: int) -> list[np.ndarray]:
 
 
 @given(n=COUNTS, batch=st.integers(8, 40), left=st.one_of(st.none(), st.integers(1, 60)))
-def test_a_last_batch_can_be_left_so_many_samples(n, batch, left):
-    order, taken = SampleOrder(n, 3, 0, 2), []
-    order.least_left = 4
+def test_the_last_batch_has_the_minimum_size(n, batch, left):
+    sampler, consumed = SampleOrder(n, 3, 0, 2), []
+    sampler.least_left = 4
     total = min(n, left or n)
-    while sum(taken) < total:
-        taken.append(order.next(batch, None if left is None else total - sum(taken)).batch_global)
-    assert sum(taken) == total
-    assert min(taken) >= min(4, total)
+    while sum(consumed) < total:
+        consumed.append(
+            sampler.next(batch, None if left is None else total - sum(consumed)).batch_global
+        )
+    assert sum(consumed) == total
+    assert min(consumed) >= min(4, total)
 
 
 @given(n=COUNTS, first=BATCHES, steps=st.integers(0, 20), batch=st.integers(1, 40))
-def test_samples_of_steps_to_come_are_foretold_from_anywhere(n, first, steps, batch):
-    order = SampleOrder(n, 3, 0, 1)
+def test_sample_counts_of_future_steps_are_exact(n, first, steps, batch):
+    sampler = SampleOrder(n, 3, 0, 1)
     for other in first:
-        order.next(other)
-    foretold = order.samples_in(steps, batch)
-    assert foretold == sum(order.next(batch).batch_global for _ in range(steps))
+        sampler.next(other)
+    foretold = sampler.samples_in(steps, batch)
+    assert foretold == sum(sampler.next(batch).batch_global for _ in range(steps))
 
 
 @given(n=COUNTS, size=SIZES, batches=BATCHES)
 def test_every_sample_once_per_epoch_whatever_the_batches(n, size, batches):
-    ranks, taken, epochs = orders(n, size), [], 0
+    ranks, consumed, epochs = orders(n, size), [], 0
     number = 0
     while epochs < 2:
         slices = step(ranks, batches[number % len(batches)])
         number += 1
         assert slices[0].epoch == epochs
-        assert slices[0].starts_epoch == (not taken)
-        taken += joined(slices)
-        assert ranks[0].samples_seen == epochs * n + len(taken)
-        if len(taken) == n:
-            assert sorted(taken) == list(range(n))
-            taken, epochs = [], epochs + 1
+        assert slices[0].starts_epoch == (not consumed)
+        consumed += joined(slices)
+        assert ranks[0].samples_seen == epochs * n + len(consumed)
+        if len(consumed) == n:
+            assert sorted(consumed) == list(range(n))
+            consumed, epochs = [], epochs + 1
     assert ranks[0].position == Position(2, 0)
 
 
 @given(n=COUNTS, size=SIZES, batches=BATCHES)
 def test_the_sequence_and_its_cuts_do_not_depend_on_the_number_of_ranks(n, size, batches):
-    one, many = orders(n, 1), orders(n, size)
+    single, many = orders(n, 1), orders(n, size)
     for batch_global in batches:
-        assert joined(step(many, batch_global)) == joined(step(one, batch_global))
+        assert joined(step(many, batch_global)) == joined(step(single, batch_global))
 
 
 @given(n=st.integers(8, 60), size=SIZES, batch_global=st.integers(1, 40))
@@ -92,8 +96,8 @@ def test_shares_differ_by_at_most_one_sample(n, size, batch_global):
 
 @given(n=COUNTS, before=SIZES, after=SIZES, batches=BATCHES, stop=st.integers(0, 12))
 def test_resume_anywhere_at_another_number_of_ranks(n, before, after, batches, stop):
-    whole, first, second = orders(n, 1), orders(n, before), orders(n, after)
-    expected = [joined(step(whole, b)) for b in batches]
+    reference, first, second = orders(n, 1), orders(n, before), orders(n, after)
+    expected = [joined(step(reference, b)) for b in batches]
     got = [joined(step(first, b)) for b in batches[:stop]]
     for rank in second:
         rank.load_state(first[0].state())
@@ -110,19 +114,19 @@ def test_samples_left_ends_a_run_exactly(n, size, batch_global, left):
 
 
 @given(n=COUNTS, size=SIZES, batches=BATCHES, seed=st.integers(0, 9), left=st.integers(1, 200))
-def test_shards_every_sample_once_and_each_rank_its_own(n, size, batches, seed, left):
+def test_shards_yield_every_sample_once_on_its_rank(n, size, batches, seed, left):
     shards = uneven_shards(n, size, seed)
     ranks = orders(n, size, shards=shards)
-    taken: list[int] = []
+    consumed: list[int] = []
     number = remaining = 0
     while ranks[0].position.epoch == 0:
         slices = step(ranks, batches[number % len(batches)])
         number += 1
-        assert slices[0].starts_epoch == (not taken)
+        assert slices[0].starts_epoch == (not consumed)
         for rank, part in enumerate(slices):
             assert set(part.indices.tolist()) <= set(shards[rank].tolist())
-        taken += joined(slices)
-    assert sorted(taken) == list(range(n))
+        consumed += joined(slices)
+    assert sorted(consumed) == list(range(n))
     ranks, remaining = orders(n, size, shards=shards), left
     while remaining:
         remaining -= step(ranks, 5, remaining)[0].batch_global
@@ -132,8 +136,8 @@ def test_shards_every_sample_once_and_each_rank_its_own(n, size, batches, seed, 
 @given(n=COUNTS, size=SIZES, batches=BATCHES, seed=st.integers(0, 9), stop=st.integers(0, 12))
 def test_shards_resume_where_they_stood(n, size, batches, seed, stop):
     shards = uneven_shards(n, size, seed)
-    whole, parts = orders(n, size, shards=shards), orders(n, size, shards=shards)
-    expected = [[s.indices.tolist() for s in step(whole, b)] for b in batches]
+    reference, parts = orders(n, size, shards=shards), orders(n, size, shards=shards)
+    expected = [[s.indices.tolist() for s in step(reference, b)] for b in batches]
     got = [[s.indices.tolist() for s in step(parts, b)] for b in batches[:stop]]
     fresh = orders(n, size, shards=shards)
     for rank in fresh:
@@ -153,8 +157,8 @@ def test_a_rank_shuffles_its_shard_afresh_each_epoch_and_unlike_the_others():
     shards = [np.arange(0, 100, 2, dtype=np.uint32), np.arange(1, 100, 2, dtype=np.uint32)]
     ranks = orders(100, 2, shards=shards)
     first, second = ([s.indices // 2 for s in step(ranks, 100)] for _ in range(2))
-    orders_seen = [order.tolist() for order in (*first, *second)]
-    assert len({tuple(order) for order in orders_seen}) == 4
+    orders_seen = [sampler.tolist() for sampler in (*first, *second)]
+    assert len({tuple(sampler) for sampler in orders_seen}) == 4
     assert list(range(50)) not in orders_seen
 
 
@@ -169,28 +173,28 @@ def test_a_used_up_shard_shrinks_the_batch_and_is_counted():
 
 def paired(n: int, size: int, shards: Sequence[np.ndarray] | None = None) -> list[SampleOrder]:
     ranks = orders(n, size, shards=shards)
-    for order in ranks:
-        order.never_single = True
+    for sampler in ranks:
+        sampler.never_single = True
     return ranks
 
 
 @given(n=st.integers(2, 60), size=SIZES, batches=BATCHES, left=st.integers(1, 200))
 def test_no_rank_gets_a_single_sample_whatever_the_batches_and_the_end(n, size, batches, left):
     ranks, remaining, number = paired(n, size), left, 0
-    taken: list[int] = []
+    consumed: list[int] = []
     while remaining > 0:
         batch = batches[number % len(batches)]
-        slices = [order.next(batch, remaining) for order in ranks]
+        slices = [sampler.next(batch, remaining) for sampler in ranks]
         number += 1
         shares = [len(part.indices) for part in slices]
         assert 1 not in shares
         assert slices[0].batch_global == slices[0].batch_replica == sum(shares)
         assert sum(shares) <= max(3, batch)
-        taken += joined(slices)
+        consumed += joined(slices)
         remaining -= sum(shares)
     assert remaining in (0, -1)
-    for epoch in range(len(taken) // n):
-        assert sorted(taken[epoch * n : (epoch + 1) * n]) == list(range(n))
+    for epoch in range(len(consumed) // n):
+        assert sorted(consumed[epoch * n : (epoch + 1) * n]) == list(range(n))
 
 
 @given(
@@ -207,63 +211,63 @@ def test_no_rank_gets_a_single_sample_of_its_shard(n, size, batches, seed, left)
             paired(n, size, shards)[0].require_company(40)
         return
     ranks, remaining, number = paired(n, size, shards), left, 0
-    taken: list[int] = []
+    consumed: list[int] = []
     while remaining > 0:
-        slices = [order.next(batches[number % len(batches)], remaining) for order in ranks]
+        slices = [sampler.next(batches[number % len(batches)], remaining) for sampler in ranks]
         number += 1
         assert 1 not in [len(part.indices) for part in slices]
-        taken += joined(slices)
+        consumed += joined(slices)
         remaining -= slices[0].batch_global
     assert remaining > -2 * size - 1
-    for epoch in range(len(taken) // n):
-        assert sorted(taken[epoch * n : (epoch + 1) * n]) == list(range(n))
+    for epoch in range(len(consumed) // n):
+        assert sorted(consumed[epoch * n : (epoch + 1) * n]) == list(range(n))
 
 
 @given(n=st.integers(2, 60), size=SIZES, batches=BATCHES, sharded=st.booleans())
-def test_steps_without_a_single_sample_are_what_they_were(n, size, batches, sharded):
+def test_never_single_leaves_other_steps_unchanged(n, size, batches, sharded):
     shards = uneven_shards(n, size, 1) if sharded else None
     plain, without = orders(n, size, shards=shards), paired(n, size, shards)
     for batch in batches:
         before = plain[0].position
-        expected = [order.next(batch) for order in plain]
-        rest = [order.plan(order.position, 10**6) for order in plain]
+        expected = [sampler.next(batch) for sampler in plain]
+        rest = [sampler.plan(sampler.position, 10**6) for sampler in plain]
         left = [len(o.slice(step).indices) for o, step in zip(plain, rest, strict=True)]
         ended = plain[0].position.epoch > before.epoch
         if 1 in [len(part.indices) for part in expected] or (1 in left and not ended):
             return
-        found = [order.next(batch) for order in without]
-        assert [s.indices.tolist() for s in found] == [s.indices.tolist() for s in expected]
+        actual = [sampler.next(batch) for sampler in without]
+        assert [s.indices.tolist() for s in actual] == [s.indices.tolist() for s in expected]
 
 
 @given(n=st.integers(2, 60), size=SIZES, steps=st.integers(0, 20), batch=st.integers(1, 40))
-def test_samples_of_such_steps_are_foretold_too(n, size, steps, batch):
-    order = paired(n, size)[0]
-    order.next(7)
-    foretold = order.samples_in(steps, batch)
-    assert foretold == sum(order.next(batch).batch_global for _ in range(steps))
+def test_sample_counts_are_exact_with_never_single(n, size, steps, batch):
+    sampler = paired(n, size)[0]
+    sampler.next(7)
+    foretold = sampler.samples_in(steps, batch)
+    assert foretold == sum(sampler.next(batch).batch_global for _ in range(steps))
 
 
-def test_a_run_that_ended_one_sample_before_its_epoch_goes_on():
-    (order,) = paired(10, 1)
-    assert order.next(9, 9).batch_global == 9
-    assert order.next(9).batch_global == 2
-    assert order.position == Position(1, 0)
+def test_a_run_resumes_one_sample_before_the_end_of_an_epoch():
+    (sampler,) = paired(10, 1)
+    assert sampler.next(9, 9).batch_global == 9
+    assert sampler.next(9).batch_global == 2
+    assert sampler.position == Position(1, 0)
 
 
 @pytest.mark.parametrize(("size", "least"), [(1, 2), (4, 8)])
 def test_a_batch_of_less_than_two_for_each_rank_is_refused(size, least):
-    (order, *_) = paired(40, size)
+    (sampler, *_) = paired(40, size)
     with pytest.raises(ConfigError, match=f"batch_global = {least - 1} .* set it to {least} or"):
-        order.require_company(least - 1)
-    order.require_company(least)
+        sampler.require_company(least - 1)
+    sampler.require_company(least)
     with pytest.raises(ConfigError, match="limit_train"):
         paired(1, size)[0].require_company(8)
 
 
-@given(n=st.integers(2, 40), size=SIZES, most=st.integers(1, 12))
-def test_held_out_samples_are_measured_once_and_never_alone(n, size, most):
+@given(n=st.integers(2, 40), size=SIZES, limit=st.integers(1, 12))
+def test_validation_samples_are_evaluated_once_and_never_singly(n, size, limit):
     for never in (False, True):
-        parts = [held_out_parts(n, r, size, most, never_single=never) for r in range(size)]
+        parts = [held_out_parts(n, r, size, limit, never_single=never) for r in range(size)]
         batches = [part.tolist() for rank in parts for part in rank]
         assert sum(batches, []) == list(range(n))
         assert not never or min(map(len, batches)) >= 2
@@ -273,16 +277,16 @@ def test_epochs_and_seeds_differ_and_nothing_else_decides():
     np.random.seed(1)  # noqa: NPY002 - must play no part
     first = joined(step(orders(50, 1, seed=0), 50))
     np.random.seed(2)  # noqa: NPY002
-    order = SampleOrder(50, 0, 0, 1)
-    assert order.next(50).indices.tolist() == first
-    assert order.next(50).indices.tolist() != first
+    sampler = SampleOrder(50, 0, 0, 1)
+    assert sampler.next(50).indices.tolist() == first
+    assert sampler.next(50).indices.tolist() != first
     assert joined(step(orders(50, 1, seed=1), 50)) != first
 
 
 def test_the_order_of_old_checkpoints_stays_what_it_was():
-    order = SampleOrder(10, 7, 0, 1)
-    assert order.next(10).indices.tolist() == [9, 1, 2, 0, 7, 6, 4, 5, 3, 8]
-    assert order.next(10).indices.tolist() == [3, 5, 7, 9, 6, 2, 0, 4, 8, 1]
+    sampler = SampleOrder(10, 7, 0, 1)
+    assert sampler.next(10).indices.tolist() == [9, 1, 2, 0, 7, 6, 4, 5, 3, 8]
+    assert sampler.next(10).indices.tolist() == [3, 5, 7, 9, 6, 2, 0, 4, 8, 1]
 
 
 def test_order_is_kept_in_32_bits():

@@ -1,3 +1,5 @@
+"""Tests loading one copy of a dataset per node into shared memory."""
+
 from __future__ import annotations
 
 from pathlib import Path
@@ -96,17 +98,17 @@ def test_a_defect_on_the_filling_rank_reaches_the_others_too():
         ),
     ],
 )
-def test_a_job_has_no_more_memory_than_it_asked_for(row: str, job: str, names: Any, tmp_path: Path):
+def test_available_memory_respects_the_cgroup_limit(row: str, job: str, names: Any, tmp_path: Path):
     """Else the kernel kills the ranks where "needs 20 GB" would have been said."""
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/meminfo").write_text("MemTotal: 9000 kB\nMemAvailable: 8000 kB\n")
     assert free_memory(tmp_path) == 8000 * 1024
     (tmp_path / "proc/self/cgroup").write_text(f"9:pids:/\n{row}\n")
-    most, used, cached, shared = names
+    maximum, used, cached, shared = names
     for place, limit in (("slurm/job_7/step_0", "max"), ("slurm/job_7", "1000000")):
         folder = tmp_path / "sys/fs/cgroup" / job / place
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / most).write_text(f"{limit}\n")
+        (folder / maximum).write_text(f"{limit}\n")
         (folder / used).write_text("700000\n")
         (folder / "memory.stat").write_text(f"anon 1\n{cached} 300000\n{shared} 100000\n")
     assert free_memory(tmp_path) == 500_000
