@@ -190,14 +190,12 @@ class Stateful(Protocol):
 
         Tensors may alias live memory, so the caller must copy them.
         """
-        ...
 
     def load_state(self, state: State) -> None:
         """Restore the component from a checkpointed state. Local.
 
         Tensors that are absent from `state` (resize = reset) start from their initial values.
         """
-        ...
 
 
 def plain_name(name: str) -> str:

@@ -97,7 +97,7 @@ class Lease:
             successor = Holder.read(self._beat.with_name("ended.json"))
             if successor is None and not self._beat.parent.is_dir():
                 raise ClaimLost(
-                    f"{self.run}: was removed or moved while this job wrote it, by a person or a "
+                    f"{self.run}: was removed or moved while this job wrote it, by a user or a "
                     "purge of old files; this job ends. Put back what you have of it (checkpoints/ "
                     "is enough) and run the same command again with --resume auto"
                 )

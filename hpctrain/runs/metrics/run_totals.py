@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 SECONDS = ("step_s", "compute_s", "exchange_s", "sync_s", "input_s")
 BYTES = ("bytes_sent_intra", "bytes_sent_inter")
 SUMMED = (*SECONDS, *BYTES)
-"""Fields that are means per step in a step line, and sums in a totals line."""
+"""The fields that hold means per step in a step line, and sums in a totals line."""
 START = ("after_step", "after_samples")
-"""Fields of a totals line that say where its sums begin."""
+"""The fields of a totals line that give the step and sample count after which its sums begin."""
 
 
 def read_totals(path: Path, reached: Reached) -> dict[str, float]:
