@@ -1,1 +1,1 @@
-"""For people who let a library run their loop: what `hpctrain.track` brings, by a callback each."""
+"""Checkpoint and resume callbacks for PyTorch Lightning and the Hugging Face Trainer."""

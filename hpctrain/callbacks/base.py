@@ -1,4 +1,4 @@
-"""A loop that belongs to a library, which calls hpctrain and goes on where it was by itself."""
+"""Shared code of the framework callbacks, where the framework owns and resumes the loop."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from hpctrain.transport.communicator import Communicator
 
 
 def library(package: str, *names: str) -> Any:
-    """The module of these that the script has loaded, or else the first that is installed. Local.
+    """Import a framework by one of its module names, preferring one already loaded. Local.
 
     Args:
-        package: What pip calls it.
-        names: Of the module in this package, and in others that have the same.
+        package: The name of the package on PyPI.
+        names: The module's name in this package, and in equivalent packages.
 
     Raises:
-        BackendError: none is installed.
+        BackendError: None of them is installed.
     """
     for name in sorted(names, key=lambda name: name not in sys.modules):
         if find_spec(name.partition(".")[0]):
@@ -37,7 +37,7 @@ def library(package: str, *names: str) -> Any:
 
 
 def saved_object(part: State) -> dict[str, Any]:
-    """Return the `state_dict()` that a part of a checkpoint holds. Local."""
+    """Return the `state_dict()` stored in a checkpoint component. Local."""
     count = sum(name.isdigit() for name in part.tensors)
     tensors = [part.tensors[str(index)].tensor for index in range(count)]
     state: dict[str, Any] = unpack(str(part.counters[CONTENT]), tensors)
@@ -45,12 +45,13 @@ def saved_object(part: State) -> dict[str, Any]:
 
 
 class Followed:
-    """Tracks a loop that begins in the pass and at the step where it was. Collective to make.
+    """Adds checkpointing to a framework's loop, which resumes at its own epoch and step.
 
-    It takes what `hpctrain.track` does, and `is_open` as `tracked`.
+    Takes the arguments of `hpctrain.track`, and `is_accumulating`, which returns True during a
+    gradient accumulation. Collective to create.
 
     Raises:
-        UsageError: as `hpctrain.track`.
+        UsageError: See `hpctrain.track`.
     """
 
     def __init__(
@@ -58,40 +59,40 @@ class Followed:
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
         comm: Communicator | None,
-        is_open: Callable[[], bool],
+        is_accumulating: Callable[[], bool],
         **objects: Any,
     ) -> None:
-        self._door = tracked(model, optimizer, comm, is_open)
+        self._door = tracked(model, optimizer, comm, is_accumulating)
         self._door.track(**objects)
-        tracking = script_on(ranks_for(comm)).tracking
-        assert tracking is not None
-        self._tracking = tracking
+        manager = script_on(ranks_for(comm)).tracking
+        assert manager is not None
+        self._tracking = manager
         # The library or a callback holds these, and `ChangedAttributes` saves or names the others.
-        tracking.omissions.covered |= {"scheduler", "scaler", "average"}
-        self.loaders = tracking.loaders.values()
-        """As they are tracked."""
-        self.warn = tracking.warnings.warn
+        manager.omissions.covered |= {"scheduler", "scaler", "average"}
+        self.loaders = manager.loaders.values()
+        """The tracked wrappers of the framework's data loaders."""
+        self.warn = manager.warnings.warn
         for loader in self.loaders:
-            loader.skip = 0  # no pass is empty
+            loader.skip = 0  # the framework skips finished epochs itself
 
     def record(self, values: Mapping[str, Any]) -> None:
-        """Local. Numbers for the next line of the record, as `Door.record` takes them."""
+        """Add metric values to the next row of the metrics file. Local."""
         self._tracking.lines.add(values, samples=1.0)
 
     def expect_equal(self, wrapper: nn.Module) -> None:
-        """Local. If the library trains the model in DDP, name a rank whose parameters differ."""
+        """Register the framework's DDP wrapper, so checkpoints detect diverged ranks. Local."""
         if isinstance(self._door.model, Model):
             self._door.model.ddp = ddp_of(wrapper)
 
     def expect_pruning(self) -> None:
-        """Local. Declare that a resume recreates the parameters that pruning renames."""
+        """Declare that a resume recreates the parameters that pruning renames. Local."""
         self._tracking._setup.pruning_suffix = "_orig"
 
     def finish_restore(self) -> None:
-        """Collective. Do now the second restore, which otherwise precedes the first batch."""
+        """Restore the checkpoint a second time now, not before the first batch. Collective."""
         self._tracking.between()
 
     def end(self) -> None:
-        """Collective. The run is complete: started again, it has nothing left to do."""
+        """Mark the run as complete, so that a relaunch has nothing left to train. Collective."""
         with self._door:  # unlike `join`, also if `fit` was called from an `except` block
             pass

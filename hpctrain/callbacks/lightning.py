@@ -1,7 +1,8 @@
-"""Lightning: `Trainer(callbacks=[Track()])`, and the rest of the script stays as it is.
+"""PyTorch Lightning callback for checkpoint and resume: `Trainer(callbacks=[Track()])`.
 
-Checkpoints are taken between two batches as in a custom training loop, with each rank's random
-state and position in the data. `lightning_state` describes how a run resumes.
+The rest of the script stays as it is. Checkpoints are taken between two batches as in a custom
+training loop, with each rank's RNG state and position in the data. `lightning_state` describes how
+a run resumes.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ Callback: Any = lightning.Callback
 
 
 class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
-    """Saves, stops in time, goes on, and keeps a record; help(hpctrain.track) has its arguments."""
+    """Lightning callback that checkpoints, stops before the time limit, resumes and logs metrics.
+
+    See help(hpctrain.track) for the arguments.
+    """
 
     def __init__(
         self,
@@ -45,7 +49,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._options |= {"abort_s": abort_s, "ignore_warnings": ignore_warnings}
         self._out, self._comm = out, comm
         self._claim: Claim | None = None
-        """Of the run folder, until training starts."""
+        """The lock on the run directory, held here until training starts."""
         self._state: TrainerState | None = None
         self._optimizers: list[Any] = []
         self._schedulers: list[Any] = []
@@ -55,38 +59,38 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._continued = False
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        """Collective. Claim the run folder, and arrange for the load hooks to be called."""
+        """Lock the run directory, and arrange for the load hooks to be called. Collective."""
         if stage != "fit" or trainer.fast_dev_run:
             return
         _require_known(trainer)
         # A Tuner calls `fit` and leaves it before training starts.
-        self._claim = claim = self._claim or Claim(ranks_for(self._comm), self._out)
+        self._claim = lock = self._claim or Claim(ranks_for(self._comm), self._out)
         self._state = state = TrainerState(trainer)
-        if claim.run.checkpoint is None:
+        if lock.run.checkpoint is None:
             return
-        path, ranks = claim.run.checkpoint.path, ranks_for(self._comm)
+        path, comm = lock.run.checkpoint.path, ranks_for(self._comm)
         names = restore.load_counters(path).keys()
         if NAME not in names:
             raise ConfigError(f"{path} is not from a Lightning run: give Track another folder")
 
         def call_load_hooks() -> None:
-            state.call_load_hooks(restore.load(path, ranks.rank, ranks.size, lazy=names))
+            state.call_load_hooks(restore.load(path, comm.rank, comm.size, lazy=names))
 
-        def note_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes
+        def save_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes
             self._schedulers = _schedulers(trainer)
 
         def keep_training() -> None:  # an expired Timer would end `fit` before the model is loaded
             trainer.should_stop = False
 
         _after(trainer._checkpoint_connector, "_restore_modules_and_callbacks", call_load_hooks)
-        _after(trainer.strategy, "setup", note_schedulers)
+        _after(trainer.strategy, "setup", save_schedulers)
         _after(trainer._checkpoint_connector, "restore_training_state", keep_training)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        """Collective. Start tracking, which restores the model, the optimizers and the loaders."""
+        """Start tracking, which restores the model, the optimizers and the loaders. Collective."""
         if self._claim is None or self._state is None:
             return
-        claim, self._claim, state = self._claim, None, self._state
+        lock, self._claim, state = self._claim, None, self._state
         fetcher = trainer.fit_loop._data_fetcher
         loaders = fetcher.combined_loader.flattened
         optimizer, *others = self._optimizers = list(trainer.optimizers)
@@ -98,39 +102,42 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             **{f"schedule.{n}": scheduler for n, scheduler in enumerate(self._schedulers)},
             **{f"another.{n}": other for n, other in enumerate(others)},
         }
-        is_open = partial(_accumulates, trainer)
-        self._run = run = Followed(
-            pl_module, optimizer, self._comm, is_open, out=claim, **objects, **self._options
+        is_accumulating = partial(_accumulates, trainer)
+        self._run = tracker = Followed(
+            pl_module, optimizer, self._comm, is_accumulating, out=lock, **objects, **self._options
         )
-        run.expect_pruning()
-        run.expect_equal(trainer.strategy.model)
+        tracker.expect_pruning()
+        tracker.expect_equal(trainer.strategy.model)
         for hook_state in ddp_state.hook_states(trainer.strategy.model):
-            run.warn(
+            tracker.warn(
                 "hook",
                 f"the {type(hook_state).__name__} of DDP's communication hook is not saved, so it "
                 "starts afresh after a resume. For an exact resume, leave out ddp_comm_state",
             )
-        if fetcher.length is None:  # it is always ahead, to know which batch is the last one
-            for loader in run.loaders:
+        if fetcher.length is None:  # it prefetches, to know which batch is the last one
+            for loader in tracker.loaders:
                 loader.ahead = getattr(fetcher, "prefetch_batches", 0)
         self._logged = dict(trainer.callback_metrics)  # an earlier attempt has recorded these
         self._continued = state.saved is not None
         if self._continued:  # `Track` has put the loaders where they were
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before")
-        _after(trainer.strategy, "on_train_start", partial(_begin, trainer, state, run))
+        _after(trainer.strategy, "on_train_start", partial(_begin, trainer, state, tracker))
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        """Local. Record what was logged at the end of the previous epoch."""
+        """Log the metrics that Lightning computed at the end of the previous epoch. Local."""
         self._record(trainer)
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """Local. The loop is where it was; else the epoch would end without its schedules."""
+        """Clear Lightning's restart flag after a resume, and warn of new optimizers. Local.
+
+        With the flag still set, the epoch would end without stepping its schedulers.
+        """
         if self._continued:
             trainer.fit_loop.on_iteration_done()
         self._warn_of_replacements(trainer)
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, *_: Any) -> None:
-        """Local. Record the loss, and what was logged."""
+        """Log the batch's loss and the metrics from `self.log`. Local."""
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         if self._run and loss is not None:
             self._run.record({"loss": loss * trainer.accumulate_grad_batches})
@@ -140,40 +147,40 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._record(trainer)
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        """Local. Loaders that are shorter than others are in the middle of a pass."""
+        """End the epoch of all loaders, since some of several may be left mid-epoch. Local."""
         for loader in self._run.loaders if self._run else ():
             loader.leave()
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
-        """Local. Record what was logged."""
+        """Log the validation metrics to the run's metrics file. Local."""
         self._record(trainer)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        """Collective. The run is complete."""
+        """Log the last metrics and mark the run as complete. Collective."""
         self._record(trainer)
         if self._run:
             self._run.end()
             self._run = self._state = None
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        """Local. Release the run folder if training has not started."""
+        """Release the run directory if training has not started. Local."""
         if self._claim:
             self._claim.held.close()
             self._claim = None
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        """Local. Release the run folder if training has not started."""
+        """Release the run directory if training failed before it started. Local."""
         self.on_fit_end(trainer, pl_module)
 
     def _warn_of_replacements(self, trainer: Any) -> None:
-        """Name the optimizers and schedulers that a hook has put in since training started."""
+        """Warn about optimizers and schedulers that a hook has installed since training started."""
         if self._run is None:
             return
         saved = [*self._optimizers, *self._schedulers]
         saved += [getattr(callback, "_swa_scheduler", None) for callback in trainer.callbacks]
         in_use = {"optimizer": trainer.optimizers, "scheduler": _schedulers(trainer)}
         for category, objects in in_use.items():
-            for new in (one for one in objects if one not in saved):
+            for new in (obj for obj in objects if obj not in saved):
                 self._run.warn(
                     category,
                     f"the {category} {type(new).__name__} was created during training, so a "
@@ -181,15 +188,16 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
                 )
 
     def _record(self, trainer: Any) -> None:
+        """Log the entries of `trainer.callback_metrics` that changed since the last call."""
         before, self._logged = self._logged, dict(trainer.callback_metrics)
         if self._run:
             new = {n: value for n, value in self._logged.items() if value is not before.get(n)}
             self._run.record(new)
 
 
-def _begin(trainer: Any, state: TrainerState, run: Followed) -> None:
-    """Collective. Open the tracked loaders, once all `on_train_start` hooks have run."""
-    state.watch_attributes(run.warn)
+def _begin(trainer: Any, state: TrainerState, tracker: Followed) -> None:
+    """Open the tracked loaders, once all `on_train_start` hooks have run. Collective."""
+    state.watch_attributes(tracker.warn)
     fetcher = trainer.fit_loop._data_fetcher
     if state.saved:
         for callback in trainer.callbacks:
@@ -199,12 +207,12 @@ def _begin(trainer: Any, state: TrainerState, run: Followed) -> None:
         _after(trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
         return
     if state.saved:
-        run.finish_restore()  # the next on_train_epoch_start is no repetition, and must stay
+        tracker.finish_restore()  # the next on_train_epoch_start is no repetition, and must stay
     iter(fetcher)
 
 
 def _prepare_callback(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
-    """Let those of Lightning's callbacks resume whose own state does not suffice. Local."""
+    """Patch built-in Lightning callbacks whose saved state is not enough to resume. Local."""
     if isinstance(callback, lightning.callbacks.BaseFinetuning) and repeats_epoch_start:
         # It has restored its parameter groups, and would add this epoch's a second time.
         callback.on_train_epoch_start = lambda *_: delattr(callback, "on_train_epoch_start")
@@ -233,10 +241,10 @@ def _schedulers(trainer: Any) -> list[Any]:
 
 
 def _require_known(trainer: Any) -> None:
-    """Refuse what could not go on as it was. Local.
+    """Raise if this Lightning version or trainer configuration cannot be resumed exactly. Local.
 
     Raises:
-        UsageError: says what to do.
+        UsageError: The strategy or a trainer option is not supported.
         BackendError: Lightning is older than 2.5.
     """
     if not hasattr(trainer.fit_loop, "reset_restart_stage"):
@@ -246,7 +254,7 @@ def _require_known(trainer: Any) -> None:
         )
     if not trainer.strategy.lightning_restore_optimizer:
         raise UsageError(
-            f"{type(trainer.strategy).__name__} saves in a way of its own; hpctrain's Track takes "
+            f"{type(trainer.strategy).__name__} writes its own checkpoints; hpctrain's Track takes "
             'Trainer(strategy="ddp"), or a single device'
         )
     if trainer.reload_dataloaders_every_n_epochs:
@@ -257,6 +265,9 @@ def _require_known(trainer: Any) -> None:
 
 
 def _accumulates(trainer: Any) -> bool:
-    """Whether the last batch only added to the gradients. Local."""
-    done = trainer.fit_loop.epoch_loop.batch_progress
-    return bool(done.current.ready % trainer.accumulate_grad_batches) and not done.is_last_batch
+    """Return True if the last batch accumulated gradients without an optimizer step. Local."""
+    progress = trainer.fit_loop.epoch_loop.batch_progress
+    return (
+        bool(progress.current.ready % trainer.accumulate_grad_batches)
+        and not progress.is_last_batch
+    )

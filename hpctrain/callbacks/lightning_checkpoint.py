@@ -1,4 +1,4 @@
-"""Lightning's checkpoint dictionary, written and read through the hooks that Lightning calls.
+"""Write and read Lightning's checkpoint dictionary through Lightning's save and load hooks.
 
 The model, the optimizers and the schedulers are saved by `track`. Where the dictionary holds one of
 the model's tensors, only its name is stored.
@@ -26,7 +26,7 @@ _REFERENCE = "hpctrain.tensor"
 
 
 def dump(trainer: Any) -> dict[str, Any]:
-    """Return what the save hooks leave in a checkpoint and is not saved elsewhere. Local."""
+    """Call Lightning's save hooks, and return the entries that `track` does not save. Local."""
     module = trainer.lightning_module
     counters = {"epoch": trainer.current_epoch, "global_step": trainer.global_step}
     checkpoint = counters | {"callbacks": {c.state_key: c.state_dict() for c in trainer.callbacks}}
@@ -51,10 +51,10 @@ def load(
     """Call the load hooks of the module, data module and callbacks, in Lightning's order. Local.
 
     Args:
-        trainer: Lightning's.
-        state: What `Track` saved; "told" is the result of `dump`.
+        trainer: The Lightning trainer.
+        state: The state that `Track` saved; its key "told" holds the result of `run_save_hooks`.
         tensors: Returns the model's tensor for "param.NAME" or "buffer.NAME".
-        states: The states of optimizers and schedulers, as `live_states` returns them.
+        states: The states of the optimizers and schedulers, under Lightning's checkpoint keys.
     """
     module = trainer.lightning_module
     checkpoint = _context(trainer, states, state["loops"]) | resolved(state["told"], tensors)
@@ -66,20 +66,20 @@ def load(
     for callback in trainer.callbacks:
         callback.on_load_checkpoint(trainer, module, checkpoint)
     for callback in trainer.callbacks:
-        if own := checkpoint.get("callbacks", {}).get(callback.state_key):
-            callback.load_state_dict(own)
+        if callback_state := checkpoint.get("callbacks", {}).get(callback.state_key):
+            callback.load_state_dict(callback_state)
     trainer.precision_plugin.on_load_checkpoint(checkpoint)
 
 
 def has_load_hook(trainer: Any) -> bool:
-    """Return whether any `on_load_checkpoint` reads the dictionary. Local."""
+    """Return True if the module, a callback or the plugin defines `on_load_checkpoint`. Local."""
     owners = [trainer.lightning_module, trainer.precision_plugin, *trainer.callbacks]
     defaults = (lightning.LightningModule.on_load_checkpoint, lightning.Callback.on_load_checkpoint)
     return any(type(owner).on_load_checkpoint not in defaults for owner in owners)
 
 
 def live_states(trainer: Any) -> dict[str, Any]:
-    """Return the checkpoint's entries for the optimizers and schedulers as they are now. Local."""
+    """Return the current optimizer and scheduler states, under Lightning's keys. Local."""
     # ZeroRedundancyOptimizer has no state_dict() until the ranks have gathered it.
     optimizers = [getattr(optimizer, "optim", optimizer) for optimizer in trainer.optimizers]
     return {
@@ -89,7 +89,7 @@ def live_states(trainer: Any) -> dict[str, Any]:
 
 
 def _context(trainer: Any, states: dict[str, Any], fit_loop: dict[str, Any]) -> dict[str, Any]:
-    """Return the entries that hooks may read, and that `dump` leaves out."""
+    """Return Lightning's standard checkpoint entries, which hooks may read but are not stored."""
     context = states | {
         "pytorch-lightning_version": lightning.__version__,
         "loops": {"fit_loop": fit_loop},
@@ -103,9 +103,9 @@ def _context(trainer: Any, states: dict[str, Any], fit_loop: dict[str, Any]) -> 
 def model_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and persistent buffers by their names in a checkpoint. Local."""
     persistent = module.state_dict().keys()
-    found: dict[str, Tensor] = {f"param.{plain_name(n)}": p for n, p in module.named_parameters()}
-    found |= {f"buffer.{plain_name(n)}": b for n, b in module.named_buffers() if n in persistent}
-    return {name: tensor.detach() for name, tensor in found.items() if not is_lazy(tensor)}
+    tensors: dict[str, Tensor] = {f"param.{plain_name(n)}": p for n, p in module.named_parameters()}
+    tensors |= {f"buffer.{plain_name(n)}": b for n, b in module.named_buffers() if n in persistent}
+    return {name: tensor.detach() for name, tensor in tensors.items() if not is_lazy(tensor)}
 
 
 def with_references(value: Any, module: nn.Module) -> Any:
@@ -122,13 +122,14 @@ def with_references(value: Any, module: nn.Module) -> Any:
 
 
 def resolved(value: Any, tensors: Callable[[str], Tensor]) -> Any:
-    """Undo `with_references`. Local."""
+    """Return a copy of nested containers with each tensor name replaced by its tensor. Local."""
     if isinstance(value, dict) and value.keys() == {_REFERENCE}:
         return tensors(value[_REFERENCE])
     return _mapped(value, lambda entry: resolved(entry, tensors))
 
 
 def _mapped(value: Any, function: Callable[[Any], Any]) -> Any:
+    """Apply a function to each entry of a mapping, list or tuple; return other values as is."""
     if isinstance(value, Mapping):
         mapped = copy(value) if isinstance(value, dict) else dict(value)
         for key, entry in value.items():
@@ -138,6 +139,7 @@ def _mapped(value: Any, function: Callable[[Any], Any]) -> Any:
 
 
 def _memory(tensor: Tensor) -> object:
+    """Return a key that is equal for tensors that view the same memory in the same way."""
     if is_lazy(tensor) or tensor.layout != torch.strided or not tensor.numel():
         return None
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
@@ -154,7 +156,7 @@ def pruned(module: nn.Module) -> list[tuple[str, str]]:
 
 
 def add_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
-    """Give the module the masks that `pruned` listed, so that its saved state fits. Local."""
+    """Add the listed pruning masks to the module, so that its saved state fits. Local."""
     present = set(pruned(module))
     for path, name in saved:
         if (path, name) not in present:

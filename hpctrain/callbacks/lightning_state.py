@@ -1,4 +1,4 @@
-"""The state of a Lightning trainer beside its model, optimizers, schedulers and loaders.
+"""Save and restore a Lightning trainer's loop counters, callbacks and logged metrics.
 
 It is restored in three stages:
 
@@ -23,13 +23,13 @@ from hpctrain.models.state_serialization import pack
 from hpctrain.state import State
 
 NAME = "lightning"
-"""Of its part in a checkpoint."""
+"""The name of the checkpoint component that holds the Lightning trainer's state."""
 
 _LOG_ARGUMENTS = ("fx", "name", "prog_bar", "logger", "on_step", "enable_graph")
 
 
 class TrainerState:
-    """Saves and restores a trainer's state. Every method is local.
+    """Saves and restores a Lightning trainer's loop and callback state. Every method is local.
 
     Attributes:
         saved: The state from which this job resumes, until it is restored; None in a new run.
@@ -47,14 +47,14 @@ class TrainerState:
 
     @property
     def epoch_had_begun(self) -> bool:
-        """Whether this job resumes after an epoch's `on_train_epoch_start`."""
+        """True if the checkpoint was taken after the current epoch's `on_train_epoch_start`."""
         if self.saved is None:
             return False
         epochs = self.saved["loops"]["epoch_progress"]["current"]
         return bool(epochs["processed"] < epochs["started"])
 
     def call_load_hooks(self, parts: Mapping[str, State]) -> None:
-        """Do stage 1, from the parts of a checkpoint."""
+        """Call Lightning's `on_load_checkpoint` hooks with a checkpoint's content (stage 1)."""
         trainer, saved = self._trainer, saved_object(parts[NAME])
         for callback in self._default_folders:
             # The default follows the logger's version; in a new folder it would forget its best.
@@ -62,24 +62,30 @@ class TrainerState:
             if folder and os.path.isdir(folder):
                 callback.dirpath = folder
 
-        def objects(*prefixes: str) -> list[Any]:
+        def state_dicts(*prefixes: str) -> list[Any]:
             names = [name for prefix in prefixes for name in parts if name.startswith(prefix)]
             return [saved_object(parts[n]) for n in names if checkpoint.has_load_hook(trainer)]
 
         states = {
-            "optimizer_states": objects("optimizer.", "another."),
-            "lr_schedulers": objects("schedule."),
+            "optimizer_states": state_dicts("optimizer.", "another."),
+            "lr_schedulers": state_dicts("schedule."),
         }
         checkpoint.load(trainer, saved, lambda name: parts["model.0"].tensors[name].tensor, states)
         self.saved = {"loops": saved["loops"], "pruned": saved.get("pruned", [])}
 
     def prepare_model(self) -> None:
-        """Give the model the structure that it was saved with. Call it once optimizers exist."""
+        """Give the model the pruning masks that it was saved with.
+
+        Call it once optimizers exist.
+        """
         if self.saved:
             checkpoint.add_masks(self._trainer.lightning_module, self.saved["pruned"])
 
     def watch_attributes(self, warn: Callable[[str, str], None]) -> None:
-        """Note the attributes of the module and the callbacks, after all `on_train_start` hooks."""
+        """Snapshot the module's and callbacks' attributes, to checkpoint those that change.
+
+        Call it after all `on_train_start` hooks.
+        """
         trainer, module = self._trainer, self._trainer.lightning_module
         self._attributes = attributes = ChangedAttributes(module, warn)
         attributes.add_settings("trainer", trainer)
@@ -95,7 +101,9 @@ class TrainerState:
             attributes.add(f"callback {index} ({type(callback).__name__})", callback, remedy)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state; nothing until `watch_attributes`, since save hooks may fail before.
+        """Return the trainer's loop counters, callback states and logged metrics.
+
+        The result is empty until `watch_attributes` is called, since save hooks may fail before.
 
         Raises:
             UsageError: A hook has stored a value that a checkpoint cannot hold.
@@ -119,7 +127,10 @@ class TrainerState:
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Do stage 2 at the first call, and stage 3 at the second."""
+        """Restore the loop counters at the first call, and all other state at the second.
+
+        These are stages 2 and 3 of the module docstring.
+        """
         trainer = self._trainer
         if self._attributes is None:
             self._load_loops(state["loops"])
@@ -130,7 +141,7 @@ class TrainerState:
         trainer.should_stop = state.get("should_stop", False)  # as after early stopping
 
     def _load_loops(self, state: dict[str, Any]) -> None:
-        """Resume with the next batch, after `on_train_epoch_start`."""
+        """Restore the fit loop so that it runs `on_train_epoch_start` and then the next batch."""
         loop = self._trainer.fit_loop
         loop.load_state_dict(state)
         if self.epoch_had_begun and loop.epoch_loop.batch_progress.current.ready:
@@ -143,6 +154,7 @@ class TrainerState:
             epochs.reset_on_restart()
 
     def _load_again(self, state: dict[str, Any], attributes: ChangedAttributes) -> None:
+        """Reload the saved state, to undo side effects of the repeated `on_train_epoch_start`."""
         trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
         tensors = checkpoint.model_tensors(trainer.lightning_module).__getitem__
         checkpoint.load(trainer, state, tensors, checkpoint.live_states(trainer))
@@ -150,7 +162,7 @@ class TrainerState:
         lottery = checkpoint.resolved(state.get("lottery", []), tensors)
         for parameter, saved in zip(checkpoint.lottery_weights(trainer), lottery, strict=False):
             parameter.data = saved  # ModelPruning shares this memory with the model once it rewinds
-        epoch_loop.on_load_checkpoint(state["loops"]["epoch_loop.state_dict"])  # its reset counts
+        epoch_loop.on_load_checkpoint(state["loops"]["epoch_loop.state_dict"])  # undo its reset
         if self.epoch_had_begun and epoch_loop.batch_progress.current.ready:
             _load_epoch_sums(trainer, state.get("epoch_sums", {}))
         self.saved = None
@@ -161,10 +173,9 @@ def _overrides(value: Any, base: type, method: str) -> bool:
 
 
 def _has_undeclared_state(callback: Any) -> bool:
-    """Return whether it is a callback of the user's that does not save its own state."""
-    if any(
-        _overrides(callback, lightning.Callback, m) for m in ("state_dict", "on_save_checkpoint")
-    ):
+    """Return True for a user-defined callback that does not save its own state."""
+    save_methods = ("state_dict", "on_save_checkpoint")
+    if any(_overrides(callback, lightning.Callback, method) for method in save_methods):
         return False
     libraries = ("lightning", "pytorch_lightning", "hpctrain")
     classes = set(type(callback).__mro__) - {lightning.Callback}
@@ -172,7 +183,7 @@ def _has_undeclared_state(callback: Any) -> bool:
 
 
 def _epoch_sums(trainer: Any) -> dict[str, Any]:
-    """Return what `self.log(..., on_epoch=True)` has accumulated in this epoch."""
+    """Return the metrics that `self.log(..., on_epoch=True)` has accumulated in this epoch."""
     return {
         key: {
             "arguments": {name: getattr(result.meta, name) for name in _LOG_ARGUMENTS}
@@ -188,6 +199,7 @@ def _epoch_sums(trainer: Any) -> dict[str, Any]:
 
 
 def _load_epoch_sums(trainer: Any, sums: dict[str, Any]) -> None:
+    """Restore the metrics that `self.log(..., on_epoch=True)` had accumulated in this epoch."""
     results = trainer.fit_loop.epoch_loop._results
     classes = sys.modules[type(results).__module__]
     trainer._logger_connector._first_loop_iter = False  # else the next batch would reset them

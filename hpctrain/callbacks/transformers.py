@@ -1,7 +1,7 @@
-"""The Hugging Face Trainer: `trainer.train(resume_from_checkpoint=track(trainer))`.
+"""Hugging Face Trainer integration: `trainer.train(resume_from_checkpoint=track(trainer))`.
 
-It decides where it goes on before it calls anybody, by a file that its own checkpoints hold. So it
-is given that file alone, and all else comes back when it is about to begin.
+The Trainer reads its resume position from `trainer_state.json` before it calls any callback. It is
+therefore given a directory with only that file; everything else is restored in `on_train_begin`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TrainerCallback: Any = _transformers.TrainerCallback
 
 _STATE = "trainer_state.json"
 _OF_THE_RECORD = ("epoch", "learning_rate")
-"""It knows them itself."""
+"""Keys of the Trainer's logs that are skipped, since the metrics file already has them."""
 
 
 def track(
@@ -46,93 +46,95 @@ def track(
     ignore_warnings: Collection[str] | bool = False,
     comm: Communicator | None = None,
 ) -> str | None:
-    """Collective. Let a Trainer save, stop in time, go on where it was, and keep a record.
+    """Make a Hugging Face Trainer checkpoint, stop in time, resume and log metrics. Collective.
 
-    Call it before `trainer.train`; help(hpctrain.track) has the other arguments.
+    Call it before `trainer.train`; see help(hpctrain.track) for the other arguments.
 
     Returns:
-        What `trainer.train(resume_from_checkpoint=...)` takes.
+        The value to pass as `trainer.train(resume_from_checkpoint=...)`.
 
     Raises:
-        UsageError: another job has the folder, or the Trainer works in a way that is not known.
+        UsageError: Another job uses the run directory, or a Trainer option is not supported.
         BackendError: transformers is too old.
     """
     _require_known(trainer)
-    claim = Claim(ranks_for(comm), out)
-    options = {"out": claim, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
+    lock = Claim(ranks_for(comm), out)
+    options = {"out": lock, "every": every, "keep": keep, "walltime": walltime, "abort_s": abort_s}
     callback = _Callback(trainer, comm, options | {"ignore_warnings": ignore_warnings})
     trainer.add_callback(callback)
-    trainer.get_resumed_dataloader = lambda loader, batches: loader  # which goes on by itself
-    if claim.run.checkpoint is None:
+    trainer.get_resumed_dataloader = lambda loader, batches: loader  # the loader resumes itself
+    if lock.run.checkpoint is None:
         return None
-    found = restore.load_counters(claim.run.checkpoint.path)["trainer"]
-    text = str(found.counters["content"])
+    stored = restore.load_counters(lock.run.checkpoint.path)["trainer"]
+    text = str(stored.counters["content"])
     placeholders = [torch.zeros(2)] * text.count("{")  # for the tensors of callbacks, unused here
     state = _transformers.TrainerState(**unpack(text, placeholders)["state"])
     state.save_to_json(str(Path(callback.folder.name, _STATE)))
     callback.step = state.global_step
-    trainer._load_from_checkpoint = lambda *_: None  # the model comes back with all else
+    trainer._load_from_checkpoint = lambda *_: None  # on_train_begin restores the model
     return callback.folder.name
 
 
 def _require_known(trainer: Any) -> None:
-    """Refuse what could not go on as it was. Local.
+    """Raise if this transformers version or Trainer setup cannot be resumed exactly. Local.
 
     Raises:
-        UsageError: says what to do.
-        BackendError: likewise.
+        UsageError: A Trainer option is not supported.
+        BackendError: transformers is too old.
     """
     if not all(hasattr(trainer, name) for name in ("get_resumed_dataloader", "_run_epoch")):
         raise BackendError(
-            f"transformers {_transformers.__version__} is too old to be continued by hpctrain: "
+            f"transformers {_transformers.__version__} is too old for hpctrain to resume a run: "
             "pip install -U transformers"
         )
     if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
         raise UsageError(
-            "with DeepSpeed or FSDP the Trainer saves in a way of its own; hpctrain's track takes "
-            "one whose model is whole on every rank"
+            "with DeepSpeed or FSDP the Trainer writes its own checkpoints; hpctrain's track needs "
+            "a Trainer whose model is replicated on every rank"
         )
     if trainer.args.auto_find_batch_size or trainer.model_init is not None:
         raise UsageError(
-            "with auto_find_batch_size or model_init the Trainer begins anew by itself, which "
-            "hpctrain's track does not know: give it a batch size, and a model"
+            "with auto_find_batch_size or model_init the Trainer restarts training by itself, "
+            "which hpctrain's track does not support: give it a batch size and a model"
         )
 
 
 class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not be installed
-    """Tracks the loop, and is what is saved of the Trainer itself."""
+    """Trainer callback that tracks the training loop and saves the Trainer's own state."""
 
     def __init__(self, trainer: Any, comm: Communicator | None, options: dict[str, Any]) -> None:
         self._trainer, self._comm, self._options = trainer, comm, options
         self._run: Followed | None = None
         self.folder = TemporaryDirectory()
-        """Tells the Trainer where it goes on."""
+        """Temporary directory with the `trainer_state.json` from which the Trainer resumes."""
         self.step = 0
-        """After which it does."""
+        """The global step after which the Trainer resumes."""
         self._stopped_early = self._ended = False
         self._attributes: ChangedAttributes | None = None
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **made: Any) -> None:
-        """Collective. All is made: take back what was saved."""
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Start tracking and restore the checkpoint, now that the optimizer exists. Collective."""
         self.folder.cleanup()
         if state.global_step != self.step:
             raise UsageError(
-                f"the Trainer begins after step {state.global_step}, and its run folder goes on "
+                f"the Trainer begins after step {state.global_step}, and its run folder resumes "
                 f"after step {self.step}: trainer.train(resume_from_checkpoint=track(trainer))"
             )
-        loader, together = made["train_dataloader"], args.gradient_accumulation_steps
+        loader, n_accumulated = kwargs["train_dataloader"], args.gradient_accumulation_steps
         self._run = Followed(
-            made["model"],
-            made["optimizer"],
+            kwargs["model"],
+            kwargs["optimizer"],
             self._comm,
-            lambda: loader.batch % together != 0,  # it fetches the batches of an update at once
+            lambda: (
+                loader.batch % n_accumulated != 0
+            ),  # it fetches the batches of an update at once
             loader=loader,
-            schedule=made["lr_scheduler"],
+            schedule=kwargs["lr_scheduler"],
             trainer=self,
             **self._options,
         )
         self._run.expect_equal(self._trainer.model_wrapped)
-        self._attributes = self._watch_attributes(made["model"], self._run)
+        self._attributes = self._watch_attributes(kwargs["model"], self._run)
         (tracked,) = self._run.loaders
         if self._ended:
             self._run.finish_restore()  # the next on_epoch_begin is no repetition, and must stay
@@ -143,25 +145,25 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
         elif self.step and not _transformers.trainer_utils.has_length(loader):
             self._trainer._run_epoch = partial(_run_stream, self._trainer._run_epoch, tracked)
 
-    def _watch_attributes(self, model: Any, run: Followed) -> ChangedAttributes:
-        attributes = ChangedAttributes(model, run.warn)
+    def _watch_attributes(self, model: Any, tracker: Followed) -> ChangedAttributes:
+        attributes = ChangedAttributes(model, tracker.warn)
         attributes.add_settings("model", model)
         remedy = "give the callback state_dict() and load_state_dict()"
         for name, callback in self._callbacks().items():
             classes = set(type(callback).__mro__) - {TrainerCallback}
-            of_library = any(kind.__module__.startswith("transformers.") for kind in classes)
-            if not of_library and not hasattr(callback, "load_state_dict"):
+            is_builtin = any(kind.__module__.startswith("transformers.") for kind in classes)
+            if not is_builtin and not hasattr(callback, "load_state_dict"):
                 attributes.add(f"the callback {name}", callback, remedy)
         return attributes
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
-        """Local. Record what the Trainer logs."""
+        """Write the numbers that the Trainer logs to the run's metrics file. Local."""
         if self._run:
             numbers = {n: value for n, value in logs.items() if isinstance(value, (int, float))}
             self._run.record({n: v for n, v in numbers.items() if n not in _OF_THE_RECORD})
 
     def on_train_end(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
-        """Collective. The run is complete."""
+        """Write the final checkpoint and mark the run as complete. Collective."""
         assert self._run is not None
         self._stopped_early = state.global_step < state.max_steps
         self._ended = True
@@ -204,18 +206,18 @@ class _Callback(TrainerCallback):  # type: ignore[misc] # transformers need not 
             self._attributes.load_state_dict(state.get("attributes", {}))
 
     def _callbacks(self) -> dict[str, Any]:
-        """Return the other callbacks by the name of their class, numbered from the second on."""
-        found, counts = {}, Counter[str]()
+        """Return the Trainer's other callbacks by class name; duplicates get a number."""
+        by_name, counts = {}, Counter[str]()
         for callback in self._trainer.callback_handler.callbacks:
             if callback is not self:
                 name = type(callback).__name__
                 counts[name] += 1
-                found[name if counts[name] == 1 else f"{name} {counts[name]}"] = callback
-        return found
+                by_name[name if counts[name] == 1 else f"{name} {counts[name]}"] = callback
+        return by_name
 
 
 def _run_stream(run_epoch: Any, loader: TrackedLoader, **arguments: Any) -> None:
-    """Run an epoch over a stream from the loader's position. Collective.
+    """Run an epoch over an iterable dataset from the loader's saved position. Collective.
 
     Without a length the Trainer resumes in epoch 0, and would repeat the orders of earlier epochs.
     """

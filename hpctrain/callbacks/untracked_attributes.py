@@ -1,7 +1,8 @@
-"""Plain attributes that training changes in modules and callbacks, and no `state_dict()` holds.
+"""Checkpoint plain attributes of modules and callbacks that no `state_dict()` includes.
 
-A library's loop leaves the script no local variables, so counters, annealed values and running sums
-live in attributes. Only those that training has changed are saved: settings belong to the script.
+When a framework owns the loop, the script has no local variables, so counters, annealed values and
+running sums live in attributes. Only those that training has changed are saved: settings belong to
+the script.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ _MAX_SUBMODULE_BYTES = 64 << 10
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _UNSAVABLE = float("inf")
 _STATE = ".state"
-"""Ends the name under which an attribute's object has its state saved."""
+"""Suffix of the key under which the state of a stateful attribute, such as an RNG, is saved."""
 
 
 @dataclass
 class _Holder:
-    """An object whose attributes are watched."""
+    """An object whose attributes are watched for changes, with the limits on saving them."""
 
     value: Any
     ignored: Collection[str]
@@ -46,42 +47,42 @@ class _Holder:
     """Attributes that hold an object with a known state, such as a generator or a scheduler."""
 
     def attributes(self) -> dict[str, Any]:
+        """Return the object's watched attributes and non-persistent buffers by name."""
         # Under DDP, Lightning assigns the module's own `forward` to it at every step.
-        found = {
+        values = {
             name: value
             for name, value in vars(self.value).items()
             if not (isinstance(value, MethodType) and value.__self__ is self.value)
         }
         if isinstance(self.value, nn.Module):
-            buffers, transient = (
-                torch_compat.buffer_dict(self.value),
-                torch_compat.non_persistent_buffers(self.value),
-            )
-            found |= {name: buffers[name] for name in transient if name in buffers}
-        for name in found.keys() & self.stateful:
-            if _has_state(found[name]):
-                found[name + _STATE] = stateful_objects.state_of(found.pop(name))
+            buffers = torch_compat.buffer_dict(self.value)
+            transient = torch_compat.non_persistent_buffers(self.value)
+            values |= {name: buffers[name] for name in transient if name in buffers}
+        for name in values.keys() & self.stateful:
+            if _has_state(values[name]):
+                values[name + _STATE] = stateful_objects.state_of(values.pop(name))
         if not self.max_bytes:
-            found = {n: v for n, v in found.items() if type(v) in _SCALARS and n[0] != "_"}
-        return {name: value for name, value in found.items() if name not in self.ignored}
+            values = {n: v for n, v in values.items() if type(v) in _SCALARS and n[0] != "_"}
+        return {name: value for name, value in values.items() if name not in self.ignored}
 
 
 class ChangedAttributes:
-    """Saves the attributes that differ from when their object was added. Every method is local.
+    """Checkpoints the attributes of modules and callbacks that training has changed.
 
-    An object's attributes are saved all or none, so that a flag never returns without the cache or
-    the file handle that it stands for.
+    An object's attributes are saved all or none, so that a flag is never restored without the cache
+    or the file handle that it stands for. Every method is local.
 
     Args:
         model: Its submodules are watched. The caller adds the model itself.
-        warn: Takes a category and a text, as `ResumeWarnings.warn`.
+        warn: Takes a category and a text, like `ResumeWarnings.warn`.
     """
 
     def __init__(self, model: nn.Module, warn: Callable[[str, str], None]) -> None:
         self._model, self._warn = model, warn
         self._holders: dict[str, _Holder] = {}
         self._initial: dict[str, dict[str, tuple[Any, Any]]] = {}
-        """Each attribute's signature, and its value, which keeps the ids in the signature taken."""
+        """Each attribute's initial fingerprint, and its value, kept so that its id is not reused.
+        """
         for path, module in model.named_modules():
             if path and not _is_metric(module):
                 of_torch = type(module).__module__.startswith("torch.")
@@ -89,7 +90,7 @@ class ChangedAttributes:
                 self._watch(f"model.{path}", _Holder(module, _MODULE_INTERNALS, limit, None))
 
     def add(self, name: str, value: Any, remedy: str | None, ignored: Collection[str] = ()) -> None:
-        """Watch an object, and the helper objects from the same package that it holds.
+        """Watch an object's attributes for changes, and those of its helper objects.
 
         Args:
             name: Identifies the object in checkpoints and warnings.
@@ -97,13 +98,15 @@ class ChangedAttributes:
             remedy: What the warning advises if an attribute cannot be saved; None for no warning.
             ignored: Attributes that belong to the library.
         """
-        holder = _Holder(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
-        holder.stateful = [key for key, held in holder.attributes().items() if _has_state(held)]
-        self._watch(name, holder)
-        for attribute, held in holder.attributes().items():
-            is_helper = _package(held) == _package(value) and hasattr(held, "__dict__")
-            if is_helper and not isinstance(held, (nn.Module, Dataset)):
-                self._watch(f"{name}.{attribute}", _Holder(held, (), _MAX_BYTES, remedy))
+        watched = _Holder(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
+        watched.stateful = [
+            key for key, member in watched.attributes().items() if _has_state(member)
+        ]
+        self._watch(name, watched)
+        for attribute, member in watched.attributes().items():
+            is_helper = _package(member) == _package(value) and hasattr(member, "__dict__")
+            if is_helper and not isinstance(member, (nn.Module, Dataset)):
+                self._watch(f"{name}.{attribute}", _Holder(member, (), _MAX_BYTES, remedy))
 
     def add_settings(self, name: str, value: Any) -> None:
         """Watch only the public numbers, flags and strings of an object."""
@@ -112,34 +115,33 @@ class ChangedAttributes:
     def state_dict(self) -> dict[str, Any]:
         """Return the changed attributes by object, and the states of torchmetrics' metrics."""
         state, weights = {}, self._weights()
-        for name, holder in self._holders.items():
+        for name, watched in self._holders.items():
             initial = self._initial[name]
             changed = {
                 attribute: value
-                for attribute, value in holder.attributes().items()
+                for attribute, value in watched.attributes().items()
                 if attribute not in initial
-                or self._signature(value, holder, weights) != initial[attribute][0]
+                or self._signature(value, watched, weights) != initial[attribute][0]
             }
             sizes = {attribute: _bytes(value, weights) for attribute, value in changed.items()}
-            if sum(sizes.values()) > holder.max_bytes:
-                if holder.remedy:
-                    self._warn("state", _lost(name, sizes, holder.remedy))
+            if sum(sizes.values()) > watched.max_bytes:
+                if watched.remedy:
+                    self._warn("state", _lost(name, sizes, watched.remedy))
                 changed = {key: value for key, value in changed.items() if key == "training"}
             if changed:
                 state[name] = changed
         for name, metric in self._metrics():
-            state[name] = {
-                key: getattr(metric, key) for key in (*metric._defaults, "_update_count")
-            }
+            keys = (*metric._defaults, "_update_count")
+            state[name] = {key: getattr(metric, key) for key in keys}
         return {
             name: {key: (value, _is_on_gpu(value)) for key, value in values.items()}
             for name, values in state.items()
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Set the saved attributes in those objects that the script still has."""
+        """Restore the saved attributes of those watched objects that the script still has."""
         metrics = dict(self._metrics())
-        objects = {name: holder.value for name, holder in self._holders.items()} | metrics
+        objects = {name: watched.value for name, watched in self._holders.items()} | metrics
         device = next(self._model.parameters()).device
         for name in state.keys() & objects.keys():
             for attribute, (value, on_gpu) in state[name].items():
@@ -148,12 +150,12 @@ class ChangedAttributes:
         for metric in metrics.values():
             metric._computed = None
 
-    def _watch(self, name: str, holder: _Holder) -> None:
-        weights = self._weights() if holder.max_bytes == _MAX_BYTES else set()
-        self._holders[name] = holder
+    def _watch(self, name: str, watched: _Holder) -> None:
+        weights = self._weights() if watched.max_bytes == _MAX_BYTES else set()
+        self._holders[name] = watched
         self._initial[name] = {
-            attribute: (self._signature(value, holder, weights), value)
-            for attribute, value in holder.attributes().items()
+            attribute: (self._signature(value, watched, weights), value)
+            for attribute, value in watched.attributes().items()
         }
 
     def _metrics(self) -> Iterator[tuple[str, Any]]:
@@ -170,24 +172,26 @@ class ChangedAttributes:
         }
         return {t.data_ptr() for t in tensors if _is_dense(t) and id(t) not in transient} - {0}
 
-    def _signature(self, value: Any, holder: _Holder, weights: set[int], depth: int = 0) -> Any:
-        """Return something that differs once the value has been replaced or edited."""
+    def _signature(self, value: Any, watched: _Holder, weights: set[int], depth: int = 0) -> Any:
+        """Return a fingerprint that changes when the value is replaced or modified in place."""
         if type(value) in _SCALARS or isinstance(value, np.generic):
             return repr(value)
         if isinstance(value, _CONTAINERS):
             if len(value) > _MAX_ENTRIES or depth > 4:
                 return id(value), len(value)
             entries = [*value, *value.values()] if isinstance(value, dict) else value
-            return [self._signature(entry, holder, weights, depth + 1) for entry in entries]
-        if isinstance(value, np.ndarray) and value.nbytes <= holder.max_bytes:
+            return [self._signature(entry, watched, weights, depth + 1) for entry in entries]
+        if isinstance(value, np.ndarray) and value.nbytes <= watched.max_bytes:
             return hash(value.tobytes())
-        if holder.max_bytes < _MAX_BYTES:
-            is_small = _is_dense(value) and value.nbytes <= holder.max_bytes
+        if watched.max_bytes < _MAX_BYTES:
+            is_small = _is_dense(value) and value.nbytes <= watched.max_bytes
             is_state = is_small and not isinstance(value, nn.Parameter)
             return checksums([value]) if is_state else id(value)
         tensors = value.parameters() if isinstance(value, nn.Module) else [value]
-        own = [t for t in tensors if _is_dense(t) and t.data_ptr() not in weights]
-        return checksums(own) if own and _is_dense(value) else (id(value), checksums(own))
+        unsaved = [t for t in tensors if _is_dense(t) and t.data_ptr() not in weights]
+        return (
+            checksums(unsaved) if unsaved and _is_dense(value) else (id(value), checksums(unsaved))
+        )
 
 
 def _lost(name: str, sizes: dict[str, float], remedy: str) -> str:
@@ -199,7 +203,7 @@ def _lost(name: str, sizes: dict[str, float], remedy: str) -> str:
 
 
 def _bytes(value: Any, weights: set[int], depth: int = 0) -> float:
-    """Return the size of a value's tensors and arrays; infinite if it cannot be saved."""
+    """Return the bytes of a value's tensors and arrays; infinity if it cannot be saved."""
     if type(value) in _SCALARS:
         return 0
     if isinstance(value, (np.ndarray, np.generic)):
@@ -215,12 +219,12 @@ def _bytes(value: Any, weights: set[int], depth: int = 0) -> float:
     return sum(_bytes(entry, weights, depth + 1) for entry in entries)
 
 
-def _assign(holder: Any, attribute: str, value: Any) -> None:
+def _assign(obj: Any, attribute: str, value: Any) -> None:
     """Set an attribute. Containers are refilled, since they may be shared or of a subclass."""
     name = attribute.removesuffix(_STATE)
-    current: Any = getattr(holder, name, None)
+    current: Any = getattr(obj, name, None)
     if name != attribute:
-        setattr(holder, name, stateful_objects.restored(current, value))
+        setattr(obj, name, stateful_objects.restored(current, value))
     elif isinstance(value, dict) and isinstance(current, dict):
         current.clear()
         for key, entry in value.items():
@@ -229,7 +233,7 @@ def _assign(holder: Any, attribute: str, value: Any) -> None:
         current.clear()
         current.extend(value)
     else:
-        setattr(holder, attribute, value)
+        setattr(obj, attribute, value)
 
 
 def _moved(value: Any, device: torch.device | str) -> Any:
@@ -255,6 +259,7 @@ def _is_dense(value: Any) -> bool:
 
 
 def _has_state(value: Any) -> bool:
+    """Return True for a non-framework object with restorable state, such as an RNG."""
     if isinstance(value, (nn.Module, Iterable)) or stateful_objects.is_reference(value):
         return False
     is_of_library = _package(value) in ("lightning", "pytorch_lightning", "transformers")

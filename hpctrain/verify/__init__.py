@@ -1,1 +1,1 @@
-"""`hpctrain verify`: whether a script computes the same on N ranks as in one process."""
+"""`hpctrain verify`: check that a script trains the same on N ranks as in one process."""

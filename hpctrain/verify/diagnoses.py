@@ -1,4 +1,4 @@
-"""The mistakes that have a name: where they show, what to say of them, and what to do."""
+"""Known data-parallel training bugs, each with its message and suggested fix."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from hpctrain.verify.trace import Step
 
 
 class Cause(NamedTuple):
-    """Of a difference. In its text stand the values that a finding has."""
+    """A known cause of a mismatch: its check, source line, message template and fix."""
 
     check: str
     at: str
-    """The line that is named, by its key in `Step.lines`."""
+    """The key in `Step.lines` of the source line that the message names."""
     text: str
     fix: str
 
 
+LR_CHECK = "step size"
+"""The id of the learning rate check, and of its general cause; `--json` output keeps it stable."""
 _DIVIDE = "let a DistributedSampler or hpctrain.share(loader) divide the data"
 CAUSES = {
     "undivided": Cause("samples", "forward",
@@ -96,18 +98,18 @@ CAUSES = {
         "{alone} in one process",
         "look at what the script does otherwise where there are several ranks: losses that it "
         "weights, layers that it leaves out, gradients that it sends itself"),
-    "schedule": Cause("step size", "step",
+    "schedule": Cause(LR_CHECK, "step",
         "the schedule goes on {ranks} times for each update, and {alone} times in one process: the "
         "step size is {lr}",
         "one schedule.step() for each update, on any number of ranks"),
-    "plateau": Cause("step size", "schedule",
+    "plateau": Cause(LR_CHECK, "schedule",
         "ReduceLROnPlateau.step gets different values on the ranks, {ranks}: sooner or later their "
         "step sizes differ",
         "give it the mean over all ranks: dist.all_reduce(value), divided by the number of ranks"),
-    "step sizes": Cause("step size", "step",
+    "step sizes": Cause(LR_CHECK, "step",
         "the ranks update with different step sizes: {ranks}",
         "what decides the step size, such as a validation loss, must be the mean over all ranks"),
-    "step size": Cause("step size", "step",
+    LR_CHECK: Cause(LR_CHECK, "step",
         "the step size is {ranks}, and {alone} in one process",
         "a schedule takes its length from the loader of one rank, and steps once for each update"),
     "update": Cause("update", "step",
@@ -127,20 +129,19 @@ CAUSES = {
 
 
 def fault(cause: str, step: Step, line: str = "", **values: Any) -> Finding:
-    """What is wrong with an update; `line` where that is in no line of the step's own."""
-    check, at, text, fix = CAUSES[cause]
-    line = line or step.lines.get(at, step.lines["step"])
-    shown = text.format(**{name: _shown(value) for name, value in values.items()})
-    place = {"cause": cause, "line": line, "update": step.number + 1}
-    return Finding(
-        check, "fault", f"{line}, update {step.number + 1}: {shown}", fix, place | values
-    )
+    """Return the fault finding for a known cause at an update; `line` overrides its line."""
+    check, line_key, text, fix = CAUSES[cause]
+    line = line or step.lines.get(line_key, step.lines["step"])
+    message = text.format(**{name: _shown(value) for name, value in values.items()})
+    update = step.number + 1
+    location = {"cause": cause, "line": line, "update": update}
+    return Finding(check, "fault", f"{line}, update {update}: {message}", fix, location | values)
 
 
 def _shown(value: Any) -> str:
     if isinstance(value, Sequence) and not isinstance(value, str):
-        some = [_shown(one) for one in value]
-        if len(some) > 5:
-            some[4:] = [f"{len(some) - 4} more"]
-        return " and ".join([", ".join(some[:-1]), some[-1]] if len(some) > 1 else some)
+        texts = [_shown(item) for item in value]
+        if len(texts) > 5:
+            texts[4:] = [f"{len(texts) - 4} more"]
+        return " and ".join([", ".join(texts[:-1]), texts[-1]] if len(texts) > 1 else texts)
     return f"{value:.5g}" if isinstance(value, float) else str(value)

@@ -1,7 +1,8 @@
-"""Tensors and random states as a few numbers, by which two processes are compared.
+"""Compact fingerprints of tensors and RNG states, by which processes are compared.
 
-A sketch has sums of a tensor's entries with random signs. It keeps the length of a difference up to
-some percent, and a mean of sketches is the sketch of the mean.
+A tensor's sketch is a random projection: sums of its elements with random signs. It preserves the
+norm of a difference to within a few percent, and it is linear: the mean of sketches is the sketch
+of the mean.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ from hpctrain.data.nested_batch import tensors_of
 from hpctrain.trainer.rng_state import RandomState
 
 RANDOM = RandomState(0, 0)
-"""All generators that a script draws from without naming one."""
+"""Saves and restores the global RNGs, which a script uses unless it names a generator."""
 _ENTRIES = 512
-"""Of a sketch. A smaller tensor is its own."""
+"""The number of elements in a sketch. A smaller tensor is its own sketch."""
 _ROOM = 10
-"""What counts as a difference: so many times the last bit."""
+"""A relative difference counts if it exceeds the machine epsilon by this factor."""
 
 
 def sketch(tensor: Tensor) -> Tensor:
-    """Collective where the tensor is spread over ranks. At most 512 numbers."""
+    """Project a tensor onto at most 512 float64 numbers. Collective if it is sharded."""
     flat = whole(tensor).to("cpu")
     flat = (torch.view_as_real(flat) if flat.is_complex() else flat).flatten().double()
     if len(flat) <= _ENTRIES:
@@ -37,10 +38,10 @@ def sketch(tensor: Tensor) -> Tensor:
 
 
 def whole(tensor: Tensor) -> Tensor:
-    """Collective where it is spread over ranks: all of it, without a graph."""
+    """Return the tensor detached, dense and unsharded. Collective if it is a DTensor."""
     tensor = tensor.detach()
-    found = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
-    return found.to_dense() if found.is_sparse else found
+    full = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+    return full.to_dense() if full.is_sparse else full
 
 
 @functools.cache
@@ -50,30 +51,30 @@ def _signs(size: int) -> Tensor:
 
 
 def length(tensors: Iterable[Tensor]) -> float:
-    """Of all together. Local."""
+    """Return the L2 norm of several tensors taken together as one vector. Local."""
     return float(sum(tensor.square().sum() for tensor in tensors) ** 0.5)
 
 
 def unequal(ranks: Sequence[Sequence[Tensor]], eps: float) -> list[int]:
-    """Places where several lists of sketches differ by more than their last bits. Local."""
+    """Return the indices at which lists of sketches differ by more than rounding. Local."""
     return [
-        place
-        for place, same in enumerate(zip(*ranks, strict=True))
-        if any(length([one - same[0]]) > _ROOM * eps * length([same[0]]) for one in same[1:])
+        index
+        for index, group in enumerate(zip(*ranks, strict=True))
+        if any(length([other - group[0]]) > _ROOM * eps * length([group[0]]) for other in group[1:])
     ]
 
 
 def digest(tree: Any) -> str:
-    """Of all that lies in a nesting. Local."""
-    found = hashlib.blake2b(digest_size=8)
-    for one in tensors_of(tree):
-        if isinstance(one, Tensor):
-            one = whole(one).cpu().contiguous().flatten().view(torch.uint8).numpy()
-        found.update(one.tobytes() if hasattr(one, "tobytes") else repr(one).encode())
-    return found.hexdigest()
+    """Return a hash of all tensors and other leaves in nested containers. Local."""
+    hasher = hashlib.blake2b(digest_size=8)
+    for leaf in tensors_of(tree):
+        if isinstance(leaf, Tensor):
+            leaf = whole(leaf).cpu().contiguous().flatten().view(torch.uint8).numpy()
+        hasher.update(leaf.tobytes() if hasattr(leaf, "tobytes") else repr(leaf).encode())
+    return hasher.hexdigest()
 
 
 def random_digests() -> list[str]:
-    """Of torch's generators, from which masks and noise come. Local."""
-    found = RANDOM.state().tensors
-    return [digest(found[name].tensor) for name in ("torch", "cuda") if name in found]
+    """Return hashes of torch's CPU and CUDA RNG states, which drive dropout and noise. Local."""
+    states = RANDOM.state().tensors
+    return [digest(states[name].tensor) for name in ("torch", "cuda") if name in states]

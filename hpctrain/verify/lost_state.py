@@ -1,4 +1,4 @@
-"""Names the state that a stop has lost, and what to write so that it is saved."""
+"""Identify script state that a stop and resume has lost, and suggest how to checkpoint it."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ _SHOWN = 5
 
 
 class Lost(NamedTuple):
-    """A value that differs after a resume."""
+    """A script variable or attribute whose value after a resume differs from the baseline's."""
 
     path: str
     straight: Leaf
     resumed: Leaf
     is_constant: bool = False
-    """Whether training does not change it, so that each start creates it differently."""
+    """True if training does not change the value, so that each launch creates it differently."""
     is_index: bool = False
-    """Whether it is a count that exists only inside the loop, as that of `enumerate`."""
+    """True for a counter that exists only inside the loop, such as that of `enumerate`."""
 
     @property
     def name(self) -> str:
-        """The path as the script would write it."""
+        """The value's path as the script would write it, with `len(x)` for `x.__len__()`."""
         return f"len({self.path[:-10]})" if self.path.endswith(".__len__()") else self.path
 
     def __str__(self) -> str:
@@ -35,57 +35,53 @@ class Lost(NamedTuple):
         )
 
 
-def differing(straight: Snapshot, resumed: Snapshot, tolerance: float = 0.0) -> list[Lost]:
-    """Return the values that both snapshots have, and that differ. Local."""
+def differing(baseline: Snapshot, resumed: Snapshot, tolerance: float = 0.0) -> list[Lost]:
+    """Return the values that differ between two snapshots of the script's state. Local."""
     return [
         Lost(path, leaf, resumed[path])
-        for path, leaf in straight.items()
+        for path, leaf in baseline.items()
         if path in resumed
         and distance(leaf.value, resumed[path].value) > tolerance
         and not path.endswith(".defaults.__len__()")  # an optimizer's load adds a default
     ] + [  # a variable that starts as None, and holds a container or an object later
         Lost(path, inner._replace(value=inner.value._replace(text="set")), leaf)
         for path, leaf in resumed.items()
-        if leaf.value.exact is None and (inner := straight.get(f"{path}.__len__()"))
+        if leaf.value.exact is None and (inner := baseline.get(f"{path}.__len__()"))
     ]
 
 
 def one_per_owner(lost: Iterable[Lost]) -> list[Lost]:
-    """Keep one value of each owner, the likeliest causes first. Local."""
+    """Keep one lost value per owning object, with the likeliest causes first. Local."""
 
-    def place(one: Lost) -> tuple[int, bool, bool, bool]:
-        leaf = one.straight
-        return (
-            _ORDER.index(leaf.kind),
-            one.is_index,
-            one.name != one.path,
-            leaf.is_array == (leaf.kind == "object"),
-        )
+    def priority(diff: Lost) -> tuple[int, bool, bool, bool]:
+        leaf = diff.straight
+        is_secondary = leaf.is_array == (leaf.kind == "object")
+        return _ORDER.index(leaf.kind), diff.is_index, diff.name != diff.path, is_secondary
 
-    found: dict[str, Lost] = {}
-    for one in sorted(lost, key=place):
-        is_single = one.straight.kind in ("attribute", "data") and "[" not in one.path
-        found.setdefault(one.path if is_single else one.straight.owner, one)
-    return [*found.values()]
+    by_owner: dict[str, Lost] = {}
+    for diff in sorted(lost, key=priority):
+        is_single = diff.straight.kind in ("attribute", "data") and "[" not in diff.path
+        by_owner.setdefault(diff.path if is_single else diff.straight.owner, diff)
+    return [*by_owner.values()]
 
 
 def listed(lost: list[Lost]) -> str:
-    """Describe the first few, each with both values. Local."""
-    more = ", ".join(one.name for one in lost[_SHOWN : 4 * _SHOWN])
-    return "; ".join(map(str, lost[:_SHOWN])) + (f"; {more} differ too" if more else "")
+    """Describe the first few lost values, with the resumed and the baseline value. Local."""
+    rest = ", ".join(diff.name for diff in lost[_SHOWN : 4 * _SHOWN])
+    return "; ".join(map(str, lost[:_SHOWN])) + (f"; {rest} differ too" if rest else "")
 
 
 def remedies(lost: list[Lost]) -> str:
-    """Say what to write for the first few. Local."""
+    """Return advice on how to checkpoint the first few lost values. Local."""
     names: dict[str, list[str]] = {}
-    for one in lost[:_SHOWN]:
-        names.setdefault(_remedy(one), []).append(
-            one.name if one.straight.kind != "variable" else one.straight.owner
-        )
-    return "; ".join(text.replace("{names}", ", ".join(some)) for text, some in names.items())
+    for diff in lost[:_SHOWN]:
+        name = diff.straight.owner if diff.straight.kind == "variable" else diff.name
+        names.setdefault(_remedy(diff), []).append(name)
+    return "; ".join(text.replace("{names}", ", ".join(group)) for text, group in names.items())
 
 
 def _remedy(lost: Lost) -> str:
+    """Return the advice for one lost value, with `{names}` standing for the variables."""
     owner, kind = lost.straight.owner, lost.straight.kind
     keyword = (re.findall(r"[A-Za-z_]\w*", owner) or ["state"])[-1]
     if lost.is_constant:

@@ -1,6 +1,6 @@
-"""Where a script can be seen from outside: what it asks torch for is told to a recorder.
+"""Monkeypatch torch so that a script's batches, backward passes and updates are recorded.
 
-The process belongs to `verify`. It runs this one script and ends, so nothing is put back.
+The process belongs to `verify`. It runs this one script and exits, so no patch is undone.
 """
 
 from __future__ import annotations
@@ -30,163 +30,179 @@ from hpctrain.verify.recorder import CannotFollow, ScriptRecorder
 from hpctrain.verify.save_redirect import divert_files, instead
 
 _AROUND = ("DistributedDataParallel", "DataParallel", "OptimizedModule")
-"""Modules that stand around a model; the script means the one inside."""
+"""Modules that only wrap a model; the model inside them is recorded instead."""
 _ATTENTION = ("query", "key", "value", "attn_mask", "dropout_p", "is_causal")
 
 
-def install(seen: ScriptRecorder, folder: Path) -> None:
-    """Tell `seen` what this process's script does from now on.
+def install(recorder: ScriptRecorder, folder: Path) -> None:
+    """Patch torch to report the script's training events to a recorder.
 
     Args:
-        seen: Hears of it, and may change it.
-        folder: Where files go that `torch.save` writes.
+        recorder: Receives the events, and may replace the data involved.
+        folder: The directory to which `torch.save` is redirected.
     """
-    _loaders(seen)
-    _models(seen)
-    _masks(seen)
-    _gradients(seen)
-    _seeds(seen)
-    divert_files(seen, folder)
-    _entry_points(seen)
-    _before(LRScheduler, "step", lambda *_, **__: seen.schedule())
-    _before(ReduceLROnPlateau, "step", lambda _, metrics, *__, **___: seen.plateau(metrics))
-    register_optimizer_step_pre_hook(seen.begin_step)
-    register_optimizer_step_post_hook(lambda one, *_: seen.end_step(one))
+    _loaders(recorder)
+    _models(recorder)
+    _masks(recorder)
+    _gradients(recorder)
+    _seeds(recorder)
+    divert_files(recorder, folder)
+    _entry_points(recorder)
+    _before(LRScheduler, "step", lambda *_, **__: recorder.schedule())
+    _before(ReduceLROnPlateau, "step", lambda _, metrics, *__, **___: recorder.plateau(metrics))
+    register_optimizer_step_pre_hook(recorder.begin_step)
+    register_optimizer_step_post_hook(lambda optimizer, *_: recorder.end_step(optimizer))
 
 
-def _before(owner: Any, name: str, tell: Callable[..., None]) -> None:
-    """Tell of each call of a function, then make it."""
+def _before(owner: Any, name: str, hook: Callable[..., None]) -> None:
+    """Patch a function so that `hook` is called with the same arguments before it."""
 
-    def telling(call: Any) -> Any:
+    def wrap(call: Any) -> Any:
         def function(*args: Any, **kwargs: Any) -> Any:
-            tell(*args, **kwargs)
+            hook(*args, **kwargs)
             return call(*args, **kwargs)
 
         return function
 
-    instead(owner, name, telling)
+    instead(owner, name, wrap)
 
 
-def _entry_points(seen: ScriptRecorder) -> None:
-    """Note a call of `attach` or `reconcile`, which average a model's buffers when they end."""
+def _entry_points(recorder: ScriptRecorder) -> None:
+    """Record calls of `attach` and `reconcile`, which average a model's buffers at the end."""
 
     def call(name: str, *args: Any, **kwargs: Any) -> Any:
-        seen.trace.attached = True
+        recorder.trace.attached = True
         return hpctrain.__getattr__(name)(*args, **kwargs)  # imports it only now
 
     for name in ("attach", "reconcile"):
         setattr(hpctrain, name, partial(call, name))
 
 
-def _loaders(seen: ScriptRecorder) -> None:
-    def here(read: Any) -> Any:
-        def __iter__(one: Any) -> Any:
-            one.num_workers = 0  # to start processes takes longer than a few batches
-            return read(one)
+def _loaders(recorder: ScriptRecorder) -> None:
+    """Patch `DataLoader` to load in this process and report its length, indices and batches."""
+
+    def without_workers(read: Any) -> Any:
+        def __iter__(loader: Any) -> Any:
+            loader.num_workers = 0  # starting workers takes longer than a few batches
+            return read(loader)
 
         return __iter__
 
-    def index(read: Any, iterator: Any) -> Any:
-        """A tracked loader wraps its indices for the workers that it still expects."""
-        found = read(iterator)
-        is_wrapped = isinstance(found, SeedingIndex) and not torch_compat.iterator_workers(iterator)
-        return found._index if is_wrapped else found
+    def next_indices(read: Any, iterator: Any) -> Any:
+        """Return the next batch's indices, unwrapped if a tracked loader expected workers."""
+        indices = read(iterator)
+        is_wrapped = isinstance(indices, SeedingIndex) and not torch_compat.iterator_workers(
+            iterator
+        )
+        return indices._index if is_wrapped else indices
 
-    instead(DataLoader, "__iter__", here)
-    instead(DataLoader, "__len__", lambda f: lambda one: seen.length(partial(f, one)))
-    each: Any = torch_compat.LoaderIterator
+    instead(DataLoader, "__iter__", without_workers)
+    instead(DataLoader, "__len__", lambda f: lambda loader: recorder.length(partial(f, loader)))
+    iterator_cls: Any = torch_compat.LoaderIterator
+    next_index = torch_compat.NEXT_INDEX
     instead(
-        each,
-        torch_compat.NEXT_INDEX,
-        lambda f: lambda one: seen.places(one, partial(index, f, one)),
+        iterator_cls,
+        next_index,
+        lambda f: (
+            lambda loader_iter: recorder.places(loader_iter, partial(next_indices, f, loader_iter))
+        ),
     )
-    instead(each, "__next__", lambda f: lambda one: seen.batch(one, partial(f, one)))
+    instead(
+        iterator_cls,
+        "__next__",
+        lambda f: lambda loader_iter: recorder.batch(loader_iter, partial(f, loader_iter)),
+    )
 
 
-def _models(seen: ScriptRecorder) -> None:
-    def called(call: Any) -> Any:
+def _models(recorder: ScriptRecorder) -> None:
+    """Patch `nn.Module.__call__` to report each outermost forward pass that needs gradients."""
+
+    def wrap(call: Any) -> Any:
         def __call__(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-            seen.trace.lossy |= bool(torch_compat.ddp_comm_hooks(module))
+            recorder.trace.lossy |= bool(torch_compat.ddp_comm_hooks(module))
             if type(module).__name__ == "FullyShardedDataParallel":
                 raise CannotFollow("FSDP1 hides its parameters; take fully_shard, which is FSDP2")
             if (
-                seen.inside
+                recorder.inside
                 or not torch.is_grad_enabled()
                 or type(module).__name__ in _AROUND
                 or torch_compat.backward_pass_id() is not None  # activation checkpointing
                 or next(module.parameters(), None) is None
             ):
                 return call(module, *args, **kwargs)
-            args, kwargs = seen.enter(module, args, kwargs)
-            seen.inside = True
+            args, kwargs = recorder.enter(module, args, kwargs)
+            recorder.inside = True
             try:
                 return call(module, *args, **kwargs)
             finally:
-                seen.leave()
+                recorder.leave()
 
         return __call__
 
-    instead(nn.Module, "__call__", called)
+    instead(nn.Module, "__call__", wrap)
 
 
-def _masks(seen: ScriptRecorder) -> None:
-    """Dropout leaves out nothing: one process with all samples would draw other masks."""
+def _masks(recorder: ScriptRecorder) -> None:
+    """Make dropout a recorded no-op, since a full-batch replay would draw other masks."""
 
-    def keeping(_: Any) -> Any:
+    def wrap_dropout(_: Any) -> Any:
         def function(input: Tensor, p: float = 0.5, training: bool = True, *_: Any) -> Tensor:  # noqa: A002
-            seen.mask(bool(p and training))
+            recorder.mask(bool(p and training))
             return input
 
         return function
 
-    def attending(attend: Any) -> Any:
+    def wrap_attention(attend: Any) -> Any:
         def function(*args: Any, **kwargs: Any) -> Any:
-            given = dict(zip(_ATTENTION, args, strict=False)) | kwargs
-            seen.mask(bool(given.pop("dropout_p", 0.0)))
-            first = [given.pop(name) for name in _ATTENTION[:3]]
-            return attend(*first, **given)
+            arguments = dict(zip(_ATTENTION, args, strict=False)) | kwargs
+            recorder.mask(bool(arguments.pop("dropout_p", 0.0)))
+            qkv = [arguments.pop(name) for name in _ATTENTION[:3]]
+            return attend(*qkv, **arguments)
 
         return function
 
     for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout"):
-        instead(functional, name, keeping)
-    instead(functional, "scaled_dot_product_attention", attending)
+        instead(functional, name, wrap_dropout)
+    instead(functional, "scaled_dot_product_attention", wrap_attention)
 
 
-def _gradients(seen: ScriptRecorder) -> None:
-    def clipping(clip: Any) -> Any:
+def _gradients(recorder: ScriptRecorder) -> None:
+    """Patch `backward`, gradient clipping and the classification losses to report their calls."""
+
+    def wrap_clip(clip: Any) -> Any:
         def function(parameters: Any, *args: Any, **kwargs: Any) -> Any:
-            some = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-            most: Any = args[0] if args else kwargs.get("max_norm", kwargs.get("clip_value"))
-            return seen.clip(some, float(most), partial(clip, some, *args, **kwargs))
+            params = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+            threshold: Any = args[0] if args else kwargs.get("max_norm", kwargs.get("clip_value"))
+            return recorder.clip(params, float(threshold), partial(clip, params, *args, **kwargs))
 
         return function
 
-    def counting(loss: Any) -> Any:
+    def wrap_loss(loss: Any) -> Any:
         signature = inspect.signature(loss)
 
         def function(*args: Any, **kwargs: Any) -> Any:
             if torch.is_grad_enabled():
-                given = signature.bind(*args, **kwargs)
-                given.apply_defaults()
-                seen.count(**given.arguments)
+                bound = signature.bind(*args, **kwargs)
+                bound.apply_defaults()
+                recorder.count(**bound.arguments)
             return loss(*args, **kwargs)
 
         return function
 
-    _before(Tensor, "backward", lambda loss, *_, **__: seen.backward(loss))
+    _before(Tensor, "backward", lambda loss, *_, **__: recorder.backward(loss))
     for name in ("clip_grad_norm_", "clip_grad_value_"):
-        instead(nn.utils, name, clipping)
+        instead(nn.utils, name, wrap_clip)
         setattr(nn.utils.clip_grad, name, getattr(nn.utils, name))
     for name in ("cross_entropy", "nll_loss"):
-        instead(functional, name, counting)
+        instead(functional, name, wrap_loss)
 
 
-def _seeds(seen: ScriptRecorder) -> None:
+def _seeds(recorder: ScriptRecorder) -> None:
+    """Patch the seeding functions of torch, random and NumPy so that seeds can be replayed."""
     libraries: Any = ((torch, "manual_seed"), (random, "seed"), (np.random, "seed"))
     for library, name in (*libraries, (np.random, "default_rng")):
 
-        def seeding(seed: Any, which: str = f"{library.__name__}.{name}") -> Any:
-            return lambda *args, **kwargs: seed(*seen.seed(which, args), **kwargs)
+        def wrap(seed: Any, key: str = f"{library.__name__}.{name}") -> Any:
+            return lambda *args, **kwargs: seed(*recorder.seed(key, args), **kwargs)
 
-        instead(library, name, seeding)
+        instead(library, name, wrap)

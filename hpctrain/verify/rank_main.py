@@ -1,4 +1,7 @@
-"""One of the ranks: `python -m hpctrain.verify.rank_main FOLDER STEPS EPOCH SECONDS train.py`."""
+"""Entry point of one rank in the distributed run that `hpctrain verify` records.
+
+Usage: `python -m hpctrain.verify.rank_main FOLDER STEPS EPOCH SECONDS train.py`.
+"""
 
 from __future__ import annotations
 
@@ -15,44 +18,46 @@ from hpctrain.verify.patches import install
 from hpctrain.verify.recorder import ScriptRecorder
 
 _LOSSY = ("delayed", "int4_allreduce", "powersgd", "quantise", "topk.exchange")
-"""Exchanges that do not send the whole gradient."""
+"""Modules of the gradient exchanges that compress or delay the gradient."""
 _TRACKED = ("hpctrain.custom_loop.resume.manager", "hpctrain.callbacks.base")
-"""Modules that are loaded only by a script that is tracked."""
+"""Modules that are imported only if the script uses `track` or a framework callback."""
 
 
-def main(folder: Path, steps: int, epoch: int, limit_s: float, words: list[str]) -> None:
-    """Record so many updates of the script, `epoch` of them in an epoch. Collective."""
+def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) -> None:
+    """Run the script and record `steps` updates, in epochs of `epoch` updates. Collective."""
     launch = launch_from_environment()
     folder.mkdir(exist_ok=True)
-    os.environ.update(torch_env.variables(launch, folder, words))
+    os.environ.update(torch_env.variables(launch, folder, argv))
     rank, size = launch.rank, launch.size or 1
 
-    def end() -> None:
-        seen.trace.lossy |= any(f"hpctrain.exchange.{one}" in sys.modules for one in _LOSSY)
+    def finish() -> None:
+        recorder.trace.lossy |= any(
+            f"hpctrain.exchange.{module}" in sys.modules for module in _LOSSY
+        )
         try:
-            trace.write(seen.batches, folder / f"batches-{rank}")
-        except Exception as error:  # of whatever kind: pickle meets the script's own classes
-            seen.trace.error = f"its batches cannot be copied: {error}"
-        made = len(seen.updated_s)
-        is_short = 0 < made < steps and not (seen.trace.error or seen.trace.unfinished)
+            trace.write(recorder.batches, folder / f"batches-{rank}")
+        except Exception as error:  # pickling the script's own classes can raise anything
+            recorder.trace.error = f"its batches cannot be copied: {error}"
+        n_made = len(recorder.updated_s)
+        is_short = 0 < n_made < steps and not (recorder.trace.error or recorder.trace.unfinished)
         if is_short:
-            seen.trace.unfinished = (
-                f"the script ends after {made} of {steps} updates: let it train for longer, or "
+            recorder.trace.unfinished = (
+                f"the script ends after {n_made} of {steps} updates: let it train for longer, or "
                 "give a smaller --steps"
             )
         if rank == 0:
             facts = {
                 "is_short": is_short,
-                "is_tracked": any(one in sys.modules for one in _TRACKED),
-                "update_s": min((b - a for a, b in pairwise(seen.updated_s)), default=0.0),
-                "passes": max(len(seen.trace.steps[0].losses), 1) if made else 1,
+                "is_tracked": any(module in sys.modules for module in _TRACKED),
+                "update_s": min((b - a for a, b in pairwise(recorder.updated_s)), default=0.0),
+                "passes": max(len(recorder.trace.steps[0].losses), 1) if n_made else 1,
             }
             (folder / "facts.json").write_text(json.dumps(facts))
-        run_script.end_rank(seen.trace, folder, rank, size)
+        run_script.end_rank(recorder.trace, folder, rank, size)
 
-    seen = ScriptRecorder(steps, epoch, values=rank == 0, end=end)
-    install(seen, folder.parent / "saved")
-    run_script.run(words, seen, limit_s)
+    recorder = ScriptRecorder(steps, epoch, values=rank == 0, end=finish)
+    install(recorder, folder.parent / "saved")
+    run_script.run(argv, recorder, limit_s)
 
 
 if __name__ == "__main__":

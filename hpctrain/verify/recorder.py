@@ -1,6 +1,6 @@
-"""Records a script's steps on one rank, and cuts its epochs short.
+"""Record a script's batches, gradients and updates on one rank, with shortened epochs.
 
-A pass over the data ends early, so that the last updates are of a second epoch.
+Each pass over the data ends early, so that the last recorded updates fall into a second epoch.
 """
 
 from __future__ import annotations
@@ -25,181 +25,178 @@ from hpctrain.verify.fingerprint import RANDOM, digest, random_digests, sketch, 
 from hpctrain.verify.trace import Epoch, Pass, Step, Trace, Update, script_line
 
 _LOOKED_AT = 2
-"""Batches of a pass that trains nothing."""
+"""The number of batches after which an epoch that trains nothing is cut off."""
 _ARITHMETIC = ("DivBackward", "MulBackward", "AddBackward", "SubBackward", "NegBackward")
 _LONGEST = 5_000_000
-"""Samples of an epoch, whose order is looked at to its end."""
+"""The maximum number of sample indices that are recorded for one epoch."""
 
 
 class CannotFollow(BaseException):
-    """The script does what this cannot see through; says what. No script catches it by chance."""
+    """Raised if the script does something that `verify` cannot record or replay.
+
+    It derives from `BaseException`, so that the script does not catch it by accident.
+    """
 
 
 class ScriptRecorder:
-    """Hears of a script's steps, in their order.
+    """Records a script's training events into a trace, as the patched torch reports them.
 
     Args:
-        steps: Updates of the first optimizer after which the process ends.
-        epoch: Those after which a pass over the data ends.
-        values: Whether to keep parameters and gradients, for a repetition.
-        end: Called then; does not return.
+        steps: The number of updates of the first optimizer after which the process exits.
+        epoch: The number of updates after which an epoch is cut off.
+        keep_values: If True, keep full parameters and gradients for a replay.
+        end: Called after the last update; does not return.
     """
 
     def __init__(self, steps: int, epoch: int, *, values: bool, end: Callable[[], None]) -> None:
         self.trace = Trace()
         self.batches: dict[str, list[tuple[int, Any]]] = {}
-        """Updates before each, and the batch; by the place of its epoch."""
+        """The training batches by epoch key, each with the number of updates before it."""
         self.inside = False
-        """Whether a model computes at present."""
+        """True while a model's forward pass is running."""
         self.moved_s = time.monotonic()
-        """When it was last heard of."""
+        """The monotonic time at which the script last made progress."""
         self.updated_s: list[float] = []
-        """When the first optimizer made each of its updates."""
+        """The monotonic time of each update of the first optimizer."""
         self.end = end
         self._steps, self._of_epoch, self._values, self._step = steps, epoch, values, Step()
         self._models: list[nn.Module] = []
         self._names: dict[int, str] = {}
         self._before_clip: dict[int, Tensor] = {}
         self._stepping: list[Optimizer] = []
-        """One may step another."""
+        """The optimizers that are inside `step()`; one may step another."""
         self._first: Optimizer | None = None
         self._turns = 0
-        """Updates of the first optimizer."""
+        """The number of updates that the first optimizer has made."""
         self._epoch_now = Epoch("", trains=False, step=0)
-        """Whose batch came last."""
+        """The epoch that yielded the most recent training batch."""
         self._drawn: list[str] = []
-        """Of the random states when the loop got its batch."""
+        """Hashes of the RNG states at the time when the loop received its batch."""
         self._waiting: list[int] = []
-        """Samples of each batch that no backward pass has followed: some loops read ahead."""
+        """The sizes of the batches that no backward pass has followed yet; some loops prefetch."""
 
     # Data.
 
-    def length(self, ask: Callable[[], int]) -> int:
-        """Of a loader."""
-        self.trace.lengths.setdefault(script_line(), []).append(found := ask())
-        return found
+    def length(self, get_length: Callable[[], int]) -> int:
+        """Record and return the length of a data loader."""
+        self.trace.lengths.setdefault(script_line(), []).append(length := get_length())
+        return length
 
     def places(self, iterator: Any, draw: Callable[[], Any]) -> Any:
-        """An iterator over a loader asks its sampler for the next batch.
+        """Record and return the sample indices of a loader's next batch.
 
         Raises:
-            StopIteration: it has had enough.
+            StopIteration: The shortened epoch is over.
         """
         epoch = self._epoch(iterator)
         epoch.ended = True
         if self._enough(iterator, epoch):
             if epoch.trains and epoch.batches and not epoch.rest:
-                rest = islice(
-                    torch_compat.remaining_indices(iterator),
-                    _LONGEST // max(len(epoch.batches[0]), 1),
-                )
-                epoch.rest = [one for some in rest for one in _places(iterator, some) or ()]
+                n_batches = _LONGEST // max(len(epoch.batches[0]), 1)
+                rest = islice(torch_compat.remaining_indices(iterator), n_batches)
+                epoch.rest = [i for batch in rest for i in _places(iterator, batch) or ()]
             raise StopIteration
-        found, epoch.ended = draw(), False
+        drawn, epoch.ended = draw(), False
         iterator.taken += 1
-        places = _places(iterator, found)
-        epoch.batches = (
-            None if epoch.batches is None or places is None else [*epoch.batches, places]
-        )
-        return found
+        indices = _places(iterator, drawn)
+        batches = epoch.batches
+        epoch.batches = None if batches is None or indices is None else [*batches, indices]
+        return drawn
 
     def _epoch(self, iterator: Any) -> Epoch:
+        """Return the epoch record of a loader iterator, creating it at the first call."""
         if not hasattr(iterator, "epoch"):
             epoch = Epoch(script_line(), torch.is_grad_enabled(), len(self.trace.steps))
-            epoch.data = (
-                _fingerprint(torch_compat.iterator_dataset(iterator)) if epoch.trains else ""
-            )
+            if epoch.trains:
+                epoch.data = _fingerprint(torch_compat.iterator_dataset(iterator))
             sampler = torch_compat.index_sampler(iterator)
             epoch.reseeded = hasattr(getattr(sampler, "sampler", sampler), "set_epoch")
-            same = [one for one in self.trace.epochs if one.line == epoch.line]
+            same = [e for e in self.trace.epochs if e.line == epoch.line]
             iterator.epoch, iterator.key = epoch, f"{epoch.line} {len(same)}"
             iterator.taken, iterator.turns = 0, self._turns
             self.trace.epochs.append(epoch)
-        found: Epoch = iterator.epoch
-        return found
+        record: Epoch = iterator.epoch
+        return record
 
     def _enough(self, iterator: Any, epoch: Epoch) -> bool:
-        turns: int = self._turns - iterator.turns
-        if epoch.trains and (turns or self._step.losses):
-            return turns >= self._of_epoch
+        n_updates: int = self._turns - iterator.turns
+        if epoch.trains and (n_updates or self._step.losses):
+            return n_updates >= self._of_epoch
         return bool(iterator.taken >= _LOOKED_AT)
 
     def batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
-        """An iterator over a loader gives a batch."""
-        found, self.moved_s = read(), time.monotonic()
+        """Fetch a loader's next batch, and record a copy of it with the RNG state."""
+        batch, self.moved_s = read(), time.monotonic()
         if self._epoch(iterator).trains:
             number, key = len(self.trace.steps), iterator.key
-            self.batches.setdefault(key, []).append((number, copy.deepcopy(found)))
+            self.batches.setdefault(key, []).append((number, copy.deepcopy(batch)))
             self.trace.delivered.setdefault(key, []).append((number, RANDOM.state()))
             self._drawn, self._epoch_now = random_digests(), iterator.epoch
             self._waiting.append(len((iterator.epoch.batches or [[]])[-1]))
-        return found
+        return batch
 
-    def seed(self, which: str, given: tuple[Any, ...]) -> tuple[Any, ...]:
-        """What a generator is seeded with."""
-        self.trace.seeds.setdefault(which, []).append(given)
-        return given
+    def seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Record the arguments of a seeding call, and return those that it should use."""
+        self.trace.seeds.setdefault(function, []).append(args)
+        return args
 
     def saved(self, file: str, name: str) -> None:
-        """Note a file that the script saves."""
+        """Record after how many updates the script saved a file."""
         self.trace.saved[file] = len(self.trace.steps)
 
     def loaded(self, file: str) -> None:
-        """Note the first of these files that the script loads."""
+        """Record the first of its own saved files that the script loads."""
         self.trace.loaded = self.trace.loaded or file
 
     # Models and losses.
 
     @torch.no_grad()
     def enter(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        """A model is called."""
+        """Record a model's inputs, buffers and RNG state; return the arguments to call it with."""
         step, self.moved_s = self._step, time.monotonic()
         step.lines["forward"] = script_line()
-        if not any(module is one for one in self._models):
+        if not any(module is model for model in self._models):
             self._meet(module)
-        number = next(n for n, one in enumerate(self._models) if one is module)
+        number = next(n for n, model in enumerate(self._models) if model is module)
         for name, buffer in module.named_buffers():
             if buffer.is_floating_point():
                 step.buffers.setdefault(f"{number} {name}", sketch(buffer))
-        given = [one for one in tensors_of((args, kwargs)) if isinstance(one, Tensor)]
-        kept = [None if one.grad_fn else whole(one).clone() for one in given]
-        if any(one is not None for one in kept):
-            step.inputs.append(digest(kept))
-        step.rows += next((len(one) for one in given if one.ndim), 0)
-        self.trace.passes.append(Pass(len(self.trace.steps), kept, RANDOM.state()))
+        tensors = [t for t in tensors_of((args, kwargs)) if isinstance(t, Tensor)]
+        inputs = [None if t.grad_fn else whole(t).clone() for t in tensors]
+        if any(t is not None for t in inputs):
+            step.inputs.append(digest(inputs))
+        step.rows += next((len(t) for t in tensors if t.ndim), 0)
+        self.trace.passes.append(Pass(len(self.trace.steps), inputs, RANDOM.state()))
         self._drawn = self._drawn or random_digests()
         return args, kwargs
 
     def _meet(self, module: nn.Module) -> None:
-        """A model is called for the first time."""
+        """Record a model's tensor names, batch norm layers and initial values at its first call."""
         self._models.append(module)
         tensors = dict(module.named_parameters()) | dict(module.named_buffers())
-        self._names = {id(one): name for name, one in tensors.items()} | self._names
-        norms = [
-            one
-            for one in module.modules()
-            if isinstance(one, torch_compat.BatchNormBase) and one.training
-        ]
+        self._names = {id(tensor): name for name, tensor in tensors.items()} | self._names
+        norm_cls = torch_compat.BatchNormBase
+        norms = [m for m in module.modules() if isinstance(m, norm_cls) and m.training]
         self.trace.normalises |= bool(norms)
         self.trace.synced |= any(
-            isinstance(one, nn.SyncBatchNorm) or hasattr(one, "comm") for one in norms
+            isinstance(m, nn.SyncBatchNorm) or hasattr(m, "comm") for m in norms
         )
-        started = self._copies(tensors.values())
+        initial = self._copies(tensors.values())
         if self._values:
-            self.trace.starts.append(dict(zip(tensors, started, strict=True)))
+            self.trace.starts.append(dict(zip(tensors, initial, strict=True)))
 
     def leave(self) -> None:
-        """It has computed."""
+        """Record the RNG states from before and after the forward pass that has just ended."""
         self.inside = False
         self._step.draws.append([*zip(self._drawn, random_digests(), strict=False)])
         self._drawn = []
 
     def mask(self, drawn: bool) -> None:
-        """A layer asks for dropout."""
+        """Record whether a dropout call would have drawn a random mask."""
         self._step.masked |= drawn
 
     def backward(self, loss: Tensor) -> None:
-        """The script calls `loss.backward()`."""
+        """Record the loss value and its normalization when the script calls `loss.backward()`."""
         step, self._epoch_now.learnt = self._step, True
         if "clip" in step.lines and self._before_clip:
             step.lines["clip between"] = step.lines["clip"]
@@ -211,40 +208,43 @@ class ScriptRecorder:
         step.divisors += _divisors(loss.grad_fn)
 
     @torch.no_grad()
-    def count(self, input: Tensor, target: Tensor, **how: Any) -> None:  # noqa: A002 - torch's
-        """A loss counts its targets."""
-        if how["reduction"] == "none":
-            return  # the script counts
+    def count(self, input: Tensor, target: Tensor, **options: Any) -> None:  # noqa: A002 - torch's
+        """Add the number of targets of a `cross_entropy` or `nll_loss` call to the current step."""
+        if options["reduction"] == "none":
+            return  # the script does its own reduction
         if target.is_floating_point():
             self._step.counted += input.numel() / input.shape[min(input.ndim - 1, 1)]
             return
-        counted, weight = target[target != how["ignore_index"]], how["weight"]
+        counted, weight = target[target != options["ignore_index"]], options["weight"]
         self._step.counted += counted.numel() if weight is None else float(weight[counted].sum())
 
     # Updates.
 
     @torch.no_grad()
-    def clip(self, parameters: list[Tensor], most: float, act: Callable[[], Any]) -> Any:
-        """Gradients are clipped."""
-        self._step.lines["clip"], self._step.threshold = script_line(), most
-        self._before_clip |= {id(one): _gradient(one) for one in parameters}
-        gradients = self._copies(one.grad for one in parameters)
+    def clip(self, parameters: list[Tensor], threshold: float, clip: Callable[[], Any]) -> Any:
+        """Record the gradients and the threshold, then run the script's clipping call."""
+        self._step.lines["clip"], self._step.threshold = script_line(), threshold
+        self._before_clip |= {id(p): _gradient(p) for p in parameters}
+        gradients = self._copies(p.grad for p in parameters)
         if self._values:
             self.trace.clippings.append(gradients)
-        return act()
+        return clip()
 
     def schedule(self) -> None:
-        """A schedule of step sizes goes on."""
+        """Count a step of a learning rate scheduler."""
         self._step.schedules += 1
         self._step.accelerated = "accelerate.scheduler" in sys.modules
 
     def plateau(self, value: Any) -> None:
-        """`ReduceLROnPlateau` gets what it decides by."""
+        """Record the metric that the script passes to `ReduceLROnPlateau.step`."""
         self._step.lines["schedule"] = script_line()
         self._step.watched.append(float(value))
 
     def begin_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
-        """Hook: an optimizer updates. Lightning's compute the loss then, by a closure."""
+        """Record the gradients before an optimizer step, or after its closure if it has one.
+
+        Lightning computes the loss inside `step()`, through such a closure.
+        """
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is None:
             return self._begin_step(optimizer)
@@ -261,90 +261,95 @@ class ScriptRecorder:
 
     @torch.no_grad()
     def _begin_step(self, optimizer: Optimizer) -> None:
-        """It has its gradients, perhaps by another optimizer: the innermost has what counts."""
+        """Record the parameters, gradients, optimizer state and learning rates before an update.
+
+        If optimizers are nested, the gradients that the innermost one sees are the ones that count.
+        """
         self._stepping.append(optimizer)
         optimizer = self._stepping[0]
         step, parameters = self._step, parameters_of(optimizer)
         if not step.losses and self.trace.steps:  # another optimizer after the same backward pass
-            last = vars(self.trace.steps[-1])
-            of_pass = ("lines", "losses", "counted", "rows", "given", "sums", "draws", "masked")
-            vars(step).update({name: copy.copy(last[name]) for name in (*of_pass, "divisors")})
+            last = self.trace.steps[-1]
+            step.lines, step.losses = dict(last.lines), list(last.losses)
+            step.draws, step.divisors = list(last.draws), list(last.divisors)
+            step.counted, step.rows, step.given = last.counted, last.rows, last.given
+            step.sums, step.masked = last.sums, last.masked
         step.lines["step"], step.averages = script_line(), hasattr(optimizer, "synchronize")
         step.names = [self._names.get(id(p), f"parameter {n}") for n, p in enumerate(parameters)]
-        step.before = [sketch(one) for one in parameters]
-        step.used = [_gradient(one) for one in parameters]
-        step.clipped = [id(one) in self._before_clip for one in parameters]
+        step.before = [sketch(p) for p in parameters]
+        step.used = [_gradient(p) for p in parameters]
+        step.clipped = [id(p) in self._before_clip for p in parameters]
         step.gradient = [
-            self._before_clip.get(id(one), used)
-            for one, used in zip(parameters, step.used, strict=True)
+            self._before_clip.get(id(p), used)
+            for p, used in zip(parameters, step.used, strict=True)
         ]
         step.state = [
             sketch(value)
-            for one in parameters
-            for value in optimizer.state.get(one, {}).values()
+            for p in parameters
+            for value in optimizer.state.get(p, {}).values()
             if isinstance(value, Tensor) and value.numel() > 1
         ]
         step.lr = [float(group["lr"]) for group in optimizer.param_groups if "lr" in group]
-        self.trace.eps = max(torch.finfo(one.dtype).eps for one in parameters)
+        self.trace.eps = max(torch.finfo(p.dtype).eps for p in parameters)
         settings = [copy.deepcopy(settings_of(group)) for group in optimizer.param_groups]
-        self._update = Update(settings, self._copies(one.grad for one in parameters), [])
+        self._update = Update(settings, self._copies(p.grad for p in parameters), [])
 
     @torch.no_grad()
     def end_step(self, optimizer: Optimizer) -> None:
-        """Hook: it has updated."""
+        """Record the updated parameters, and exit the process after the last planned update."""
         self._stepping.pop()
         if self._stepping:
             return
         parameters, self.moved_s = parameters_of(optimizer), time.monotonic()
-        self._step.after = [sketch(one) for one in parameters]
+        self._step.after = [sketch(p) for p in parameters]
         self._update.after.extend(self._copies(parameters))
         if self._values:
             self.trace.updates.append(self._update)
         self.trace.steps.append(self._step)
         self._step = Step(len(self.trace.steps))
         self._first = self._first or optimizer
-        self._turns += optimizer is self._first
         if optimizer is self._first:
+            self._turns += 1
             self.updated_s.append(time.monotonic())
         if self._left() <= 0:
             self.end()
 
     def _copies(self, tensors: Iterable[Tensor | None]) -> list[Any]:
-        """Collective where they are spread over ranks; of use where values are kept."""
-        found = [None if one is None else whole(one) for one in tensors]
-        return [one.clone() if self._values and one is not None else one for one in found]
+        """Return unsharded tensors, cloned if values are kept. Collective if they are sharded."""
+        full = [None if t is None else whole(t) for t in tensors]
+        return [t.clone() if self._values and t is not None else t for t in full]
 
     def _left(self) -> int:
-        """Updates to be made."""
+        """Return the number of updates that are still to be recorded."""
         return self._steps - self._turns
 
     @property
     def almost_done(self) -> bool:
-        """Whether what goes wrong now may come of an epoch that was cut short."""
+        """True in the last two updates, when an error may be due to the shortened epoch."""
         return bool(self.trace.steps) and self._left() <= 2
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    """Local."""
-    return [one for group in optimizer.param_groups for one in group["params"]]
+    """Return the parameters of all of an optimizer's groups as one list. Local."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def settings_of(group: dict[str, Any]) -> dict[str, Any]:
-    """Local."""
+    """Return the entries of an optimizer's parameter group other than `params`. Local."""
     return {name: value for name, value in group.items() if name != "params"}
 
 
 def _divisors(node: Any, depth: int = 0) -> list[float]:
-    """The constants that divide a loss or its terms, read from the end of its graph."""
+    """Return the constants that divide a loss or its terms, read from its autograd graph."""
     name = type(node).__name__
     if depth > 8 or not name.startswith(_ARITHMETIC):
         return []
-    inputs = [one for one, _ in node.next_functions]
-    found = [number for one in inputs for number in _divisors(one, depth + 1)]
+    inputs = [child for child, _ in node.next_functions]
+    divisors = [number for child in inputs for number in _divisors(child, depth + 1)]
     if name.startswith("Div") and not any(inputs[1:]):
         divisor = torch.as_tensor(torch_compat.saved_divisor(node))
-        found += [float(divisor)] if divisor.numel() == 1 else []
-    return found
+        divisors += [float(divisor)] if divisor.numel() == 1 else []
+    return divisors
 
 
 def _gradient(parameter: Tensor) -> Tensor:
@@ -352,28 +357,31 @@ def _gradient(parameter: Tensor) -> Tensor:
 
 
 def _places(iterator: Any, batch: Any) -> list[int] | None:
-    """In the data set that lies below all subsets."""
+    """Return a batch's indices in the dataset below all `Subset`s; None if not integers."""
     try:
-        places = [int(one) for one in (batch if isinstance(batch, list | tuple) else [batch])]
+        indices = [int(index) for index in (batch if isinstance(batch, list | tuple) else [batch])]
     except (TypeError, ValueError):
         return None
     dataset = torch_compat.iterator_dataset(iterator)
     while isinstance(dataset, Subset):
-        places, dataset = [int(dataset.indices[one]) for one in places], dataset.dataset
-    return places
+        indices, dataset = [int(dataset.indices[index]) for index in indices], dataset.dataset
+    return indices
 
 
 def _fingerprint(dataset: Any) -> str:
-    """Of some samples of the data set below all subsets; random transforms draw the same."""
+    """Return a dataset's length and a hash of three samples, with seeded random transforms.
+
+    Any `Subset`s are unwrapped first. Returns "" if the dataset cannot be indexed.
+    """
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
     before, samples = GLOBAL.state(), list[Any]()
     try:
-        for place in (0, len(dataset) // 2, len(dataset) - 1):
-            GLOBAL.seed(place)
-            samples.append(dataset[place])
+        for index in (0, len(dataset) // 2, len(dataset) - 1):
+            GLOBAL.seed(index)
+            samples.append(dataset[index])
         return f"{len(dataset)} {digest(samples)}"
-    except Exception:  # of whatever kind: it cannot be asked for a sample
+    except Exception:  # a dataset without random access can raise anything
         return ""
     finally:
         GLOBAL.load(before)

@@ -1,7 +1,7 @@
-"""A script once more in one process, which takes one rank's part of the data, or those of all.
+"""Replay a recorded script in a single process, on one rank's data or on that of all ranks.
 
-Each update begins where the ranks had come, with their parameters, samples and random numbers. So
-one difference does not make the next, and all that differs is what this process does otherwise.
+Each update starts from the ranks' recorded parameters, samples and RNG state. One difference
+therefore does not cause the next, and any mismatch comes from what this process does differently.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ from hpctrain.verify.trace import Trace, script_line
 
 
 class Repeater(ScriptRecorder):
-    """Stands in for the data, and puts the ranks' values in the place of this process's.
+    """A recorder that substitutes the ranks' recorded batches, weights and gradients.
 
     Args:
-        parts: Of the ranks whose samples it takes, as one batch.
-        read: Their batches. Only a script that runs has the classes that these may need.
-        first: Of rank 0, which has the values.
-        shaken: Whether to change the last bit of parameters: the gradients then say what rounding
-            does.
+        parts: The traces of the ranks whose samples are concatenated into one batch.
+        read: Loads their batches. It is called lazily, since unpickling may need classes that
+            exist only once the script runs.
+        first: The trace of rank 0, which holds the full parameters and gradients.
+        perturb: If True, change the last bit of the parameters, so that the gradients show the
+            size of rounding errors.
         end: Called after the last update; does not return.
     """
 
@@ -47,91 +48,95 @@ class Repeater(ScriptRecorder):
         self._seeded: dict[str, int] = {}
         self._clips = self._passes = 0
         self._own: list[dict[str, Any]] = []
-        """Settings of the groups that update at present."""
+        """The script's own parameter group settings, while rank 0's replace them for an update."""
 
-    def length(self, ask: Callable[[], int]) -> int:
-        known, line = self._parts[0].lengths, script_line()
-        return known[line].pop(0) if known.get(line) else ask()
+    def length(self, get_length: Callable[[], int]) -> int:
+        """Return the loader length that the recorded rank saw at this line."""
+        recorded, line = self._parts[0].lengths, script_line()
+        return recorded[line].pop(0) if recorded.get(line) else get_length()
 
     def _enough(self, iterator: Any, epoch: Any) -> bool:
-        known = self._parts[0].delivered.get(iterator.key) if epoch.trains else None
-        return bool(iterator.taken >= (2 if known is None else len(known)))
+        recorded = self._parts[0].delivered.get(iterator.key) if epoch.trains else None
+        return bool(iterator.taken >= (2 if recorded is None else len(recorded)))
 
     def batch(self, iterator: Any, read: Callable[[], Any]) -> Any:
+        """Return the ranks' recorded batches, concatenated, in place of the loader's own."""
         epoch = self._epoch(iterator)
-        known = self._parts[0].delivered.get(iterator.key)
-        if not epoch.trains or known is None:
+        recorded = self._parts[0].delivered.get(iterator.key)
+        if not epoch.trains or recorded is None:
             return read()
         number = iterator.__dict__.setdefault("given", 0)
         try:
-            read()  # the loader keeps its own books
+            read()  # advance the real loader too, so that its counters stay right
         except StopIteration:
-            if number >= len(known):
+            if number >= len(recorded):
                 raise
         iterator.given += 1
         if self._found is None:
             self._found = self._read()
         batch = _joined([part[iterator.key][number][1] for part in self._found])
-        RANDOM.load_state(known[number][1])
+        RANDOM.load_state(recorded[number][1])
         self._epoch_now = epoch
         return batch
 
-    def seed(self, which: str, given: tuple[Any, ...]) -> tuple[Any, ...]:
-        known = self._parts[0].seeds.get(which, [])
-        number = self._seeded[which] = self._seeded.get(which, -1) + 1
-        found: tuple[Any, ...] = known[number] if number < len(known) else given
-        return found
+    def seed(self, function: str, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return the seed that the recorded rank used at the same call."""
+        recorded = self._parts[0].seeds.get(function, [])
+        number = self._seeded[function] = self._seeded.get(function, -1) + 1
+        return tuple(recorded[number]) if number < len(recorded) else args
 
     @torch.no_grad()
     def enter(self, module: nn.Module, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        if not any(module is one for one in self._models):
+        """Substitute the recorded initial weights, model inputs and RNG state before a forward."""
+        if not any(module is model for model in self._models):
             starts = self._first_rank.starts[len(self._models) :]
             tensors = dict(module.named_parameters()) | dict(module.named_buffers())
             for name, tensor in tensors.items():
                 if starts and name in starts[0]:
                     self._fill(tensor, starts[0][name])
         now, self._passes = len(self.trace.steps), self._passes + 1
-        some = [[one for one in part.passes if one.step == now] for part in self._parts]
-        if self._passes <= min(map(len, some)):
-            theirs = [one[self._passes - 1] for one in some]
-            args, kwargs = self._inputs((args, kwargs), [one.inputs for one in theirs])
-            RANDOM.load_state(theirs[0].random)
+        by_rank = [[p for p in part.passes if p.step == now] for part in self._parts]
+        if self._passes <= min(map(len, by_rank)):
+            forwards = [p[self._passes - 1] for p in by_rank]
+            args, kwargs = self._inputs((args, kwargs), [p.inputs for p in forwards])
+            RANDOM.load_state(forwards[0].random)
         return super().enter(module, args, kwargs)
 
     def _inputs(
-        self, given: tuple[Any, Any], theirs: Sequence[list[Tensor | None]]
+        self, arguments: tuple[Any, Any], by_rank: Sequence[list[Tensor | None]]
     ) -> tuple[Any, Any]:
-        """What the model gets, with the ranks' tensors where this process has made others."""
-        mine = [one for one in tensors_of(given) if isinstance(one, Tensor)]
-        if any(len(one) != len(mine) for one in theirs):
+        """Return the model's arguments, with the ranks' tensors wherever this process's differ."""
+        tensors = [t for t in tensors_of(arguments) if isinstance(t, Tensor)]
+        if any(len(inputs) != len(tensors) for inputs in by_rank):
             raise CannotFollow("its models get other inputs in one process than on several ranks")
-        other = dict[int, Tensor]()
-        for tensor, *same in zip(mine, *theirs, strict=True):
-            if any(one is None for one in same) or _all_are(tensor, same):
+        replacements = dict[int, Tensor]()
+        for tensor, *same in zip(tensors, *by_rank, strict=True):
+            if any(t is None for t in same) or _all_are(tensor, same):
                 continue
             if len(same) > 1 and _same_values(tensor, same):
                 continue
-            wanted = _joined(same)
+            expected = _joined(same)
             self.trace.replaced += 1
-            if tensor.shape == wanted.shape:
-                tensor.data.copy_(wanted)
+            if tensor.shape == expected.shape:
+                tensor.data.copy_(expected)
             else:
-                other[id(tensor)] = wanted.to(tensor.device)
-        if not other:
-            return given
-        found: tuple[Any, Any] = map_tensors(given, lambda one: other.get(id(one), one))
-        return found
+                replacements[id(tensor)] = expected.to(tensor.device)
+        if not replacements:
+            return arguments
+        substituted: tuple[Any, Any] = map_tensors(arguments, lambda t: replacements.get(id(t), t))
+        return substituted
 
     @torch.no_grad()
-    def clip(self, parameters: list[Tensor], most: float, act: Callable[[], Any]) -> Any:
+    def clip(self, parameters: list[Tensor], threshold: float, clip: Callable[[], Any]) -> Any:
+        """Replace the gradients with rank 0's recorded ones, then run the script's clipping."""
         number, self._clips = self._clips, self._clips + 1
 
         def repeat() -> Any:
             if number < len(self._first_rank.clippings):
                 self._fill_gradients(parameters, self._first_rank.clippings[number])
-            return act()
+            return clip()
 
-        return super().clip(parameters, most, repeat)
+        return super().clip(parameters, threshold, repeat)
 
     @torch.no_grad()
     def _begin_step(self, optimizer: Optimizer) -> None:
@@ -163,9 +168,10 @@ class Repeater(ScriptRecorder):
         return len(self._first_rank.updates) - len(self.trace.steps)
 
     def _fill(self, tensor: Tensor, value: Tensor) -> None:
+        """Overwrite a parameter or buffer with its recorded value, perturbed if requested."""
         if self._shaken and tensor.is_floating_point():
-            places = torch.arange(value.numel(), device=value.device).view(value.shape)
-            value = value * (1 + torch.finfo(value.dtype).eps * (places % 2 * 2 - 1))
+            indices = torch.arange(value.numel(), device=value.device).view(value.shape)
+            value = value * (1 + torch.finfo(value.dtype).eps * (indices % 2 * 2 - 1))
         _put(tensor, value)
 
     @staticmethod
@@ -180,37 +186,40 @@ class Repeater(ScriptRecorder):
 
 
 def _put(tensor: Tensor, value: Tensor) -> None:
-    """Past autograd, for which nothing has changed: a graph may hold the tensor."""
-    here: Tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor
-    here.data.copy_(value)
+    """Copy a value into a tensor without bumping its version, since a graph may hold it."""
+    local: Tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor
+    local.data.copy_(value)
 
 
 def _all_are(tensor: Tensor, others: Sequence[Tensor]) -> bool:
-    return all(
-        one.shape == tensor.shape and torch.equal(one.to(tensor.device), tensor) for one in others
-    )
+    return all(t.shape == tensor.shape and torch.equal(t.to(tensor.device), tensor) for t in others)
 
 
 def _same_values(tensor: Tensor, others: Sequence[Tensor]) -> bool:
-    """Whether one has the others' entries, in whatever order."""
-    if tensor.numel() != sum(one.numel() for one in others):
+    """Return True if a tensor has exactly the elements of the others, in any order."""
+    if tensor.numel() != sum(other.numel() for other in others):
         return False
-    there = torch.cat([one.flatten() for one in others]).to(tensor.device)
-    return torch.equal(tensor.detach().flatten().sort()[0], there.sort()[0])
+    combined = torch.cat([other.flatten() for other in others]).to(tensor.device)
+    return torch.equal(tensor.detach().flatten().sort()[0], combined.sort()[0])
 
 
 def in_turn(ranks: Sequence[Trace]) -> Trace:
-    """For a script that makes as many passes in one process as all ranks do: theirs, in turn."""
-    found = copy.copy(ranks[0])
-    found.passes = sorted((one for rank in ranks for one in rank.passes), key=lambda one: one.step)
-    found.delivered = merged([rank.delivered for rank in ranks])
-    return found
+    """Merge the ranks' traces into one whose micro-batches are those of all ranks in turn.
+
+    This is for a script that accumulates N times as many batches when it runs as one process.
+    """
+    trace = copy.copy(ranks[0])
+    trace.passes = sorted((p for rank in ranks for p in rank.passes), key=lambda p: p.step)
+    trace.delivered = merged([rank.delivered for rank in ranks])
+    return trace
 
 
 def merged(ranks: Sequence[dict[str, list[tuple[int, Any]]]]) -> dict[str, list[tuple[int, Any]]]:
-    """What came before each update on every rank, one after the other."""
+    """Merge the ranks' recorded batches, ordered by update and then by rank."""
     return {
-        key: sorted((one for rank in ranks for one in rank.get(key, ())), key=lambda one: one[0])
+        key: sorted(
+            (pair for rank in ranks for pair in rank.get(key, ())), key=lambda pair: pair[0]
+        )
         for key in ranks[0]
     }
 

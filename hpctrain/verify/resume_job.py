@@ -1,7 +1,8 @@
-"""One rank in one job of a rehearsal: `python -m hpctrain.verify.resume_job FOLDER SECONDS train.py`.
+"""Entry point of one rank in one job of the resume test of `hpctrain verify`.
 
-The script runs as in a real job, with its dropout and its worker processes. FOLDER holds the
-`Plan`, and gets each rank's `Job`.
+Usage: `python -m hpctrain.verify.resume_job FOLDER SECONDS train.py`. The script runs as in a real
+job, with its dropout and its worker processes. FOLDER holds the job's plan, and receives each
+rank's trace.
 """
 
 from __future__ import annotations
@@ -37,32 +38,32 @@ from hpctrain.verify.state_snapshot import Snapshot, Value, Walk, script_variabl
 from hpctrain.verify.trace import Trace
 
 _EPOCHS, _UPDATES = 12, 400
-"""The straight run ends after so many at the latest."""
+"""The uninterrupted run ends after this many epochs or updates at the latest."""
 _ENOUGH_S, _LONGEST_S = 4.0, 20.0
-"""It ends after so many seconds of training: with three epochs done, and without."""
+"""Seconds of training after which it ends: once three epochs are done, and in any case."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What a job is to do."""
+    """Instructions for one job of the resume test: epoch length, seed, and when to stop."""
 
     saved: Path
-    """The folder for the files of `torch.save`."""
+    """The directory to which `torch.save` is redirected."""
     epoch: int
-    """Updates to which epochs are shortened; 0 leaves them whole."""
+    """The number of updates to which epochs are shortened; 0 leaves them at full length."""
     passes: int
-    """Batches in an update."""
+    """The number of micro-batches per update."""
     seed: int
-    """For the generators that the script does not seed."""
+    """The seed for the RNGs that the script does not seed itself."""
     stop: int = 0
-    """The update of this job after which SIGUSR1 comes; 0 for none."""
+    """The update of this job after which SIGUSR1 is raised; 0 for none."""
     last: int = 0
     """The update of this job after which the process ends; 0 lets rank 0 decide."""
 
 
 @dataclass
 class Update:
-    """One `optimizer.step()`, what led to it, and the script's state after it."""
+    """The inputs, losses and learning rates of one optimizer step, and the state after it."""
 
     epoch: float = 0.0
     line: str = ""
@@ -76,18 +77,18 @@ class Update:
 
 @dataclass
 class Job(Trace):
-    """What one rank saw in one job."""
+    """The updates and state snapshots that one rank recorded in one job of the resume test."""
 
     made: list[Update] = field(default_factory=list)
     at_start: Snapshot = field(default_factory=dict)
-    """Before the first batch, when all was restored."""
+    """The script's state just before the first batch, after everything was restored."""
     at_stop: Snapshot | None = None
     shortened: bool = False
     half_precision: bool = False
 
 
 class JobRecorder:
-    """Records a job's updates, and stops or ends it as planned. Every method is local."""
+    """Records a job's updates, and stops or exits it as planned. Every method is local."""
 
     def __init__(self, plan: Plan, folder: Path, rank: int, end: Callable[[], None]) -> None:
         self.trace, self.end, self.moved_s = Job(), end, time.monotonic()
@@ -98,15 +99,15 @@ class JobRecorder:
         self._given: dict[str, Any] = {}
         self._tracking: Any = None
         self._began_s = 0.0
-        """When the loop asked for its first batch."""
+        """The monotonic time at which the loop requested its first batch; 0 before that."""
         self._computing = self._stepping = 0
 
     def install(self) -> None:
-        """Hook into torch and into `track`."""
+        """Patch torch and `track` to record updates, shorten epochs and redirect saved files."""
         from hpctrain.custom_loop.resume.manager import Tracking
 
         instead(Tracking, "__init__", self._tracking_begins)
-        instead(Tracking, "between", self._between)
+        instead(Tracking, Tracking.between.__name__, self._between)
         instead(nn.Module, "__call__", self._called)
         instead(Tensor, "backward", self._backward)
         register_optimizer_step_pre_hook(self._before_step)
@@ -117,11 +118,11 @@ class JobRecorder:
         _seed(self._plan.seed + self._rank)
 
     def saved(self, file: str, name: str) -> None:
-        """Note a file that the script saves."""
+        """Record the name of a file that the script saves before the current update."""
         self._update.files.append(name)
 
     def loaded(self, file: str) -> None:
-        """Do nothing: what a script loads shows in its state."""
+        """Ignore a file that the script loads; its effect shows in the state snapshots."""
 
     def _note_shortened(self) -> None:
         self.trace.shortened = True
@@ -131,24 +132,26 @@ class JobRecorder:
             return Walk(script_variables(), self._given)
 
     def _tracking_begins(self, create: Any) -> Any:
-        def __init__(
-            tracking: Any, comm: Any, models: Any, objects: Any, *a: Any, **k: Any
-        ) -> None:
+        """Wrap the resume manager's constructor to capture the objects given to `track`."""
+
+        def __init__(manager: Any, comm: Any, models: Any, objects: Any, *a: Any, **k: Any) -> None:
             if self._tracking is not None:
                 self.end()  # a second training; the scratch run folder holds one
-            self._tracking, self._given = tracking, dict(objects)
+            self._tracking, self._given = manager, dict(objects)
             for number, model in enumerate(models):  # a trainer may hold them out of sight
                 self._given.setdefault(f"model{number or ''}", model.given)
                 self._given.setdefault(f"optimizer{number or ''}", model.optimizer)
-            create(tracking, comm, models, objects, *a, **k)
+            create(manager, comm, models, objects, *a, **k)
 
         return __init__
 
-    def _between(self, between: Any) -> Any:
+    def _between(self, original: Any) -> Any:
+        """Wrap the batch boundary to snapshot the script's state at its start and at a stop."""
+
         def function(*args: Any, **kwargs: Any) -> None:
             self.moved_s = time.monotonic()
             try:
-                between(*args, **kwargs)
+                original(*args, **kwargs)
             except SystemExit:
                 self.trace.at_stop = self._walk().found
                 raise
@@ -159,14 +162,16 @@ class JobRecorder:
         return function
 
     def _called(self, call: Any) -> Any:
+        """Wrap `nn.Module.__call__` to record the inputs of each outermost forward pass."""
+
         def __call__(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
             if self._computing or torch_compat.backward_pass_id() is not None:
                 return call(module, *args, **kwargs)
             self.moved_s = time.monotonic()
             if torch.is_grad_enabled() and next(module.parameters(), None) is not None:
                 self.trace.half_precision |= any(map(torch.is_autocast_enabled, ("cpu", "cuda")))
-                given = [one for one in tensors_of((args, kwargs)) if isinstance(one, Tensor)]
-                self._update.inputs += _values(one for one in given if one.grad_fn is None)
+                tensors = [t for t in tensors_of((args, kwargs)) if isinstance(t, Tensor)]
+                self._update.inputs += _values(t for t in tensors if t.grad_fn is None)
                 self._computing += 1
                 try:
                     return call(module, *args, **kwargs)
@@ -187,6 +192,7 @@ class JobRecorder:
         self._stepping += 1  # one optimizer may step another
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        """Record the finished update, and raise SIGUSR1 or exit if the plan says so."""
         self._stepping -= 1
         if self._stepping or not self._began_s or self.trace.at_stop is not None:
             return
@@ -207,7 +213,10 @@ class JobRecorder:
             self.end()
 
     def _decide(self, count: int, epoch: float) -> int:
-        """Return the last update of the straight run, or 0. Rank 0 announces it two ahead."""
+        """Return the update at which the uninterrupted run ends, or 0 if not yet decided.
+
+        Rank 0 announces it through a file, two updates ahead.
+        """
         spent_s = time.monotonic() - self._began_s
         is_long = spent_s > (_ENOUGH_S if epoch >= 3 else _LONGEST_S) and count >= 4
         if self._rank == 0 and (is_long or epoch >= _EPOCHS or count + 2 >= _UPDATES):
@@ -215,12 +224,12 @@ class JobRecorder:
         return int(trace.read(self._decision)) if self._decision.exists() else 0
 
 
-def _values(some: Any) -> list[Value]:
-    return [value for value in map(value_of, some) if value is not None]
+def _values(values: Any) -> list[Value]:
+    return [value for value in map(value_of, values) if value is not None]
 
 
 def _seed(seed: int) -> None:
-    """Seed what the script leaves unseeded, so that two starts can be compared."""
+    """Seed the RNGs that the script leaves unseeded, so that two launches can be compared."""
     torch.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed)  # noqa: NPY002 - scripts draw from the global generator
@@ -232,17 +241,17 @@ def _seed(seed: int) -> None:
     instead(np.random, "default_rng", seeding)
 
 
-def main(folder: Path, limit_s: float, words: list[str]) -> None:
-    """Run the script as the plan in `folder` says, and end the process. Collective."""
+def main(folder: Path, limit_s: float, argv: list[str]) -> None:
+    """Run the script as the plan in `folder` says, then exit the process. Collective."""
     launch = launch_from_environment()
-    os.environ.update(torch_env.variables(launch, folder, words))
+    os.environ.update(torch_env.variables(launch, folder, argv))
 
     def end() -> None:
-        run_script.end_rank(seen.trace, folder, launch.rank, launch.size or 1)
+        run_script.end_rank(recorder.trace, folder, launch.rank, launch.size or 1)
 
-    seen = JobRecorder(trace.read(folder / "plan"), folder, launch.rank, end)
-    seen.install()
-    run_script.run(words, seen, limit_s)
+    recorder = JobRecorder(trace.read(folder / "plan"), folder, launch.rank, end)
+    recorder.install()
+    run_script.run(argv, recorder, limit_s)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Runs a person's script in this process, as Python would, and ends the process after it."""
+"""Run the user's script inside this process as `python` would, and exit afterwards."""
 
 from __future__ import annotations
 
@@ -19,102 +19,102 @@ from hpctrain.verify.trace import Trace, script_line, write
 
 _OURS = (str(Path(__file__).parent), "<frozen runpy>", runpy.__file__)
 _OTHERS_S = 30.0
-"""How long a rank that has written its trace waits for the others: a launcher ends them with it.
+"""Seconds that a finished rank waits for the others' traces, since its exit would kill them.
 
-After an error a tenth of it: then they may wait for this rank.
+After an error it waits a tenth of this, since the others may be blocked on this rank.
 """
 
 
 class Recorder(Protocol):
-    """Records a script, and ends its process."""
+    """The interface of an object that records a script's training and exits its process."""
 
     moved_s: float
-    """When the script last made progress."""
+    """The monotonic time at which the script last made progress."""
     end: Callable[[], None]
 
     @property
     def trace(self) -> Trace:
-        """What was recorded."""
+        """The trace that has been recorded so far."""
 
     @property
     def almost_done(self) -> bool:
-        """Whether the updates so far can be compared even if the script fails now."""
+        """True if the updates so far can be compared even if the script fails now."""
 
 
-def run(words: Sequence[str], seen: Recorder, limit_s: float) -> None:
-    """Local. Run `train.py --lr 0.1` or `-m package.train`, and note in the trace how it ended.
+def run(argv: Sequence[str], seen: Recorder, limit_s: float) -> None:
+    """Run `train.py --lr 0.1` or `-m package.train`, and record how it ended. Local.
 
     Args:
-        words: The script and its arguments.
-        seen: Hears of its steps.
-        limit_s: After so long without a step it has not ended, and never will.
+        argv: The script and its arguments.
+        recorder: Records the script's steps.
+        limit_s: Seconds without progress after which the script counts as hung.
     """
-    end = seen.end
-    threading.Thread(target=_watch, args=(seen, end, limit_s), daemon=True).start()
+    threading.Thread(target=_watch, args=(seen, limit_s), daemon=True).start()
     try:
-        if words[0] == "-m":
-            sys.argv = [*words[1:]]
+        if argv[0] == "-m":
+            sys.argv = [*argv[1:]]
             sys.path[0] = str(Path.cwd())
-            runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+            runpy.run_module(argv[1], run_name="__main__", alter_sys=True)
         else:
-            sys.argv = [*words]
-            sys.path[0] = str(Path(words[0]).absolute().parent)
-            runpy.run_path(words[0], run_name="__main__")
+            sys.argv = [*argv]
+            sys.path[0] = str(Path(argv[0]).absolute().parent)
+            runpy.run_path(argv[0], run_name="__main__")
     except CannotFollow as reason:
         seen.trace.error = str(reason)
     except BaseException as error:
         if not (isinstance(error, SystemExit) and error.code in (None, 0, EXIT_STOPPED)):
             _note(error, seen)
-    end()
+    seen.end()
 
 
-def _note(error: BaseException, seen: Recorder) -> None:
-    """Write the script's error into the trace."""
+def _note(error: BaseException, recorder: Recorder) -> None:
+    """Store the script's exception in the trace, with the line at which it was raised."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    said = f"{type(error).__name__}: {error}".splitlines()[0]
-    text = f"it ends at {script_line(frames[-1])} with {said}"
-    if seen.almost_done:
-        seen.trace.unfinished = (
+    summary = f"{type(error).__name__}: {error}".splitlines()[0]
+    text = f"it ends at {script_line(frames[-1])} with {summary}"
+    if recorder.almost_done:
+        recorder.trace.unfinished = (
             f"the last updates were not compared: after a shortened epoch {text}"
         )
         return
-    seen.trace.error = text
+    recorder.trace.error = text
     if frames[-1].f_code.co_filename.startswith(_OURS[0]):
         traceback.print_exc()
     else:
-        seen.trace.raised.append((time.monotonic(), _as_without_us(error)))
+        recorder.trace.raised.append((time.monotonic(), _as_without_us(error)))
 
 
 def end_rank(trace: Trace, folder: Path, rank: int, size: int) -> None:
-    """Write this rank's trace, wait for those of the others, and end the process. Collective."""
+    """Write this rank's trace, wait for those of the others, and exit. Collective."""
     write(trace, folder / f"rank-{rank}")
-    until_s = time.monotonic() + (_OTHERS_S / 10 if trace.error else _OTHERS_S)
-    others = [folder / f"rank-{one}" for one in range(size)]
-    while time.monotonic() < until_s and not all(one.exists() for one in others):
+    deadline_s = time.monotonic() + (_OTHERS_S / 10 if trace.error else _OTHERS_S)
+    others = [folder / f"rank-{peer}" for peer in range(size)]
+    while time.monotonic() < deadline_s and not all(path.exists() for path in others):
         time.sleep(0.02)
     leave(bool(trace.error))
 
 
 def _as_without_us(error: BaseException) -> str:
-    """What Python shows of it where no `verify` runs the script."""
-    found = traceback.TracebackException.from_exception(error)
-    part: traceback.TracebackException | None = found
+    """Format an exception's traceback without the frames of `verify` and `runpy`."""
+    summary = traceback.TracebackException.from_exception(error)
+    part: traceback.TracebackException | None = summary
     while part:
-        part.stack[:] = [one for one in part.stack if not one.filename.startswith(_OURS)]
+        part.stack[:] = [frame for frame in part.stack if not frame.filename.startswith(_OURS)]
         part = part.__cause__ or part.__context__
-    return "".join(found.format())
+    return "".join(summary.format())
 
 
 def leave(code: int = 0) -> None:
-    """Local. End this process now: nothing of the script's runs any more."""
+    """Flush the output and exit the process without running the script's cleanup. Local."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
 
 
-def _watch(seen: Recorder, end: Callable[[], None], limit_s: float) -> None:
-    while time.monotonic() - seen.moved_s < limit_s:
+def _watch(recorder: Recorder, limit_s: float) -> None:
+    """Wait until the script makes no progress for `limit_s`, then record where and exit."""
+    while time.monotonic() - recorder.moved_s < limit_s:
         time.sleep(0.5)
     frame = thread_stacks()[threading.main_thread().ident or 0][0]
-    seen.trace.error = f"it has stood still for {limit_s:g} s at {script_line(frame)}"
-    end()
+    recorder.trace.error = f"it has stood still for {limit_s:g} s at {script_line(frame)}"
+    recorder.end()

@@ -1,4 +1,4 @@
-"""Starts a script on several ranks, then in one process, and reports what differs."""
+"""Run a script on several ranks and in a single process, and report the differences."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from subprocess import DEVNULL
 from typing import Any
 
 import hpctrain
@@ -25,7 +26,7 @@ _LEAVES_S = 60.0
 
 @dataclass(frozen=True)
 class Report:
-    """What was found, up to the first difference."""
+    """The findings of `hpctrain verify` for one script, up to the first difference."""
 
     command: str
     ranks: int
@@ -33,130 +34,124 @@ class Report:
 
     @property
     def exit_code(self) -> int:
-        """0 the same, 65 something differs, 69 it could not be followed."""
+        """The exit code: 0 if the runs agree, 65 if they differ, 69 if they cannot be compared."""
         codes = {"fault": EXIT_DATA, "warning": EXIT_BACKEND}
         return codes.get(worst(self.findings), EXIT_COMPLETE)
 
     def to_json(self) -> str:
-        """With stable keys, for CI."""
+        """Return the report as JSON with stable keys, for use in CI."""
         head = {"format": 1, "hpctrain": hpctrain.__version__, "exit_code": self.exit_code}
         return json.dumps(head | asdict(self), indent=1)
 
 
 def verify(
-    words: Sequence[str], ranks: int, steps: int, limit_s: float, again: Sequence[str] = ()
+    argv: Sequence[str], ranks: int, steps: int, limit_s: float, again: Sequence[str] = ()
 ) -> Report:
-    """Compare a script on several ranks with one process, and rehearse its resume. Local.
+    """Compare a script on several ranks with a single process, and test its resume. Local.
 
     Args:
-        words: As it is started without a launcher.
-        ranks: Their number. With 1, only the resume is rehearsed.
-        steps: Updates.
-        limit_s: How long it may stand still.
-        again: More words with which it goes on from what it has saved.
+        argv: The command that starts the script, without a launcher.
+        ranks: The number of ranks. With 1, only the resume is tested.
+        steps: The number of updates to compare.
+        limit_s: Seconds without progress after which the script counts as hung.
+        again: Extra arguments that make the script resume from its own checkpoint.
 
     Raises:
-        UsageError: it is no Python script.
-        BackendError: no MPI starts here.
+        UsageError: The command is not a Python script.
+        BackendError: MPI cannot start here.
     """
-    python, script = _divided(words)
+    python, script = _divided(argv)
     environment = os.environ | {"TORCHDYNAMO_DISABLE": "1", "WANDB_MODE": "disabled"}
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
     environment.setdefault("OMP_NUM_THREADS", str(max(cores // ranks, 1)))
-    for name in (WALLTIME, "SLURM_JOB_END_TIME"):  # a rehearsal stops where verify says
+    for name in (WALLTIME, "SLURM_JOB_END_TIME"):  # only verify decides when a job stops
         environment.pop(name, None)
     with tempfile.TemporaryDirectory(prefix="hpctrain-verify-") as name:
         folder = Path(name)
-        launch, by_launcher = launcher(ranks)
+        launch, launcher_env = launcher(ranks)
 
-        def on_ranks(module: str, where: Path, more: Sequence[object], **variables: str) -> str:
-            command = [
-                *launch,
-                *python,
-                "-m",
-                f"hpctrain.verify.{module}",
-                *map(str, (where, *more)),
-            ]
+        def run_on_ranks(module: str, where: Path, args: Sequence[object], **variables: str) -> str:
+            command = [*launch, *python, "-m", f"hpctrain.verify.{module}", str(where)]
+            command += map(str, args)
             traces = [where / f"rank-{rank}" for rank in range(ranks)]
-            own = environment | by_launcher | {OUT: variables[OUT]}  # the user's hash seed stays
-            return _run(command, variables | own, folder, traces)
+            overrides = (
+                environment | launcher_env | {OUT: variables[OUT]}
+            )  # the user's hash seed stays
+            return _run(command, variables | overrides, folder, traces)
 
-        def record(where: str, updates: int, epoch: int, *more: str) -> str:
-            arguments = [updates, epoch, limit_s, *script, *more]
-            return on_ranks("rank_main", folder / where, arguments, **{OUT: str(folder / "run")})
+        def record(where: str, updates: int, epoch: int, *args: str) -> str:
+            arguments = [updates, epoch, limit_s, *script, *args]
+            return run_on_ranks(
+                "rank_main", folder / where, arguments, **{OUT: str(folder / "run")}
+            )
 
-        said = record("once", steps, max(steps - 2, 1))
+        output = record("once", steps, max(steps - 2, 1))
         if _facts(folder).get("is_short"):  # it has a single epoch, which must give all updates
-            for made in ("once", "run", "saved"):
-                shutil.rmtree(folder / made, ignore_errors=True)
-            said = record("once", steps, steps)
+            for subfolder in ("once", "run", "saved"):
+                shutil.rmtree(folder / subfolder, ignore_errors=True)
+            output = record("once", steps, steps)
         facts = _facts(folder)
-        findings = [] if facts.get("is_tracked") else [_nothing_to_do(said)]
+        findings = [] if facts.get("is_tracked") else [_nothing_to_do(output)]
         if ranks > 1:
             if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
                 record("again", 2, 2, *again)
-            alone = [
-                *python,
-                "-m",
-                "hpctrain.verify.single_process",
-                name,
-                str(ranks),
-                str(limit_s),
-            ]
-            more = _run([*alone, *script], environment, folder, [folder / "found.json"])
-            findings = _compared(folder, said, more, again=bool(again))
+            replay = [*python, "-m", "hpctrain.verify.single_process", name]
+            replay += [str(ranks), str(limit_s), *script]
+            replay_output = _run(replay, environment, folder, [folder / "found.json"])
+            findings = _compared(folder, output, replay_output, again=bool(again))
             if TRAINS_ALONE in findings[-1].values.get("said", ""):
                 text = f"the script has no process group, so it cannot run on {ranks} ranks"
                 fix = "for a script of one process, use --ranks 1; its resume is rehearsed that way"
                 findings = [Finding("followed", "warning", text, fix)]
-                findings += verify(words, 1, steps, limit_s).findings
+                findings += verify(argv, 1, steps, limit_s).findings
         if facts.get("is_tracked"):
             from hpctrain.verify.resume_runner import rehearse
 
-            def job(where: Path, variables: dict[str, str]) -> str:
-                return on_ranks("resume_job", where, [limit_s, *script], **variables)
+            def launch_job(where: Path, variables: dict[str, str]) -> str:
+                return run_on_ranks("resume_job", where, [limit_s, *script], **variables)
 
-            findings += rehearse(job, folder, ranks, facts["update_s"], facts["passes"])
-    return Report(" ".join(words), ranks, tuple(findings))
+            findings += rehearse(launch_job, folder, ranks, facts["update_s"], facts["passes"])
+    return Report(" ".join(argv), ranks, tuple(findings))
 
 
-def _compared(folder: Path, said: str, said_alone: str, *, again: bool) -> list[Finding]:
-    """Read the findings of the comparison with one process."""
+def _compared(folder: Path, output: str, replay_output: str, *, again: bool) -> list[Finding]:
+    """Read the findings that the single-process replay has written."""
     if not (folder / "found.json").exists():
-        raise BackendError(f"the comparison has failed:\n{said}{said_alone}")
-    findings = [Finding(**one) for one in json.loads((folder / "found.json").read_text())]
+        raise BackendError(f"the comparison has failed:\n{output}{replay_output}")
+    findings = [Finding(**fields) for fields in json.loads((folder / "found.json").read_text())]
     if findings[-1].check == "followed":
-        findings[-1].values.setdefault("said", said)
+        findings[-1].values.setdefault("said", output)
     elif again and worst(findings) != "fault" and findings[-1].check != "resume":
-        why = "with --again the script loads no file that it has saved with torch.save"
-        findings.append(Finding("resume", "note", f"not compared: {why}"))
+        reason = "with --again the script loads no file that it has saved with torch.save"
+        findings.append(Finding("resume", "note", f"not compared: {reason}"))
     return findings
 
 
-def _nothing_to_do(said: str) -> Finding:
+def _nothing_to_do(output: str) -> Finding:
+    """Return the warning that a script without `track` cannot be verified on one rank."""
     text = "one rank can only rehearse a resume, and the script has not reached hpctrain.track"
-    return Finding("followed", "warning", text, values={"said": said})
+    return Finding("followed", "warning", text, values={"said": output})
 
 
 def _facts(folder: Path) -> dict[str, Any]:
-    """What rank 0 has learnt about the script; nothing if it was killed."""
+    """Read what rank 0 has measured about the script; empty if it was killed."""
     file = folder / "once" / "facts.json"
     return dict(json.loads(file.read_text())) if file.exists() else {}
 
 
-def _divided(words: Sequence[str]) -> tuple[list[str], list[str]]:
-    """What starts Python, and the script with its arguments."""
-    program, *rest = words or [""]
+def _divided(argv: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split a command into the Python interpreter's part and the script with its arguments."""
+    program, *rest = argv or [""]
     if program.endswith(".py"):
-        python, rest = [sys.executable], [*words]
+        python, rest = [sys.executable], [*argv]
     else:
-        # The one that has hpctrain, whatever PATH says.
+        # Use the interpreter that has hpctrain, regardless of PATH.
         python = [sys.executable if program in ("python", "python3") else program]
         while rest and rest[0].startswith("-") and rest[0] != "-m":
             python.append(rest.pop(0))
     if not rest or not Path(python[0]).name.startswith("python"):
         raise UsageError(
-            f"cannot look into {' '.join(words) or 'nothing'}: give the script itself, without a "
+            f"cannot verify {' '.join(argv) or 'nothing'}: give the script itself, without a "
             "launcher: hpctrain verify -- python train.py --lr 0.1"
         )
     if rest[0] != "-m" and not Path(rest[0]).is_file():
@@ -167,19 +162,19 @@ def _divided(words: Sequence[str]) -> tuple[list[str], list[str]]:
 def _run(
     command: Sequence[str], environment: dict[str, str], folder: Path, written: Sequence[Path]
 ) -> str:
-    """The last lines that it has said. It ends soon after it has written these files."""
-    with open(folder / "said", "w+") as said:
-        nothing = subprocess.DEVNULL
-        process = subprocess.Popen(
-            command, env=environment, stdin=nothing, stdout=said, stderr=said
-        )
+    """Run a command and return its last 30 lines of output.
+
+    It is killed if it does not exit soon after it has written the given files.
+    """
+    with open(folder / "output.log", "w+") as log:
+        process = subprocess.Popen(command, env=environment, stdin=DEVNULL, stdout=log, stderr=log)
         while process.poll() is None and not all(file.exists() for file in written):
             with suppress(subprocess.TimeoutExpired):
                 process.wait(0.2)
         try:
             process.wait(_LEAVES_S)
-        except subprocess.TimeoutExpired:  # an mpirun may stay when its ranks have left
+        except subprocess.TimeoutExpired:  # mpirun may hang after its ranks have exited
             process.kill()
             process.wait(_LEAVES_S)
-        said.seek(0)
-        return "".join(said.readlines()[-30:])
+        log.seek(0)
+        return "".join(log.readlines()[-30:])

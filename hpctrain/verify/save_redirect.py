@@ -1,4 +1,4 @@
-"""Diverts the files that a script writes with `torch.save`, so that the user's own files stay."""
+"""Redirect a script's `torch.save` files to a scratch directory, to protect the user's files."""
 
 from __future__ import annotations
 
@@ -14,71 +14,77 @@ import torch
 
 
 class FileListener(Protocol):
-    """Is told which diverted files a script writes and reads."""
+    """Receives a notification whenever a script writes or reads a redirected file."""
 
     def saved(self, file: str, name: str) -> None:
-        """The script writes `name`, which is diverted to `file`."""
+        """Handle the script's write of the file `name`, which was redirected to `file`."""
 
     def loaded(self, file: str) -> None:
-        """The script reads a diverted file."""
+        """Handle the script's read of a redirected file."""
 
 
-def instead(owner: Any, name: str, make: Callable[[Any], Any]) -> None:
-    """Replace a function by the one that `make` builds from it. Local."""
+def instead(owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
+    """Replace the function `owner.name` with `wrap(original)`. Local."""
     original = getattr(owner, name)
-    setattr(owner, name, wraps(original)(make(original)))
+    setattr(owner, name, wraps(original)(wrap(original)))
 
 
-def divert_files(seen: FileListener, folder: Path) -> None:
-    """Save into `folder`, and load, rename, copy and remove such files there. Local."""
+def divert_files(listener: FileListener, folder: Path) -> None:
+    """Patch `torch.save` to write into `folder`, and other file calls to look there. Local.
+
+    This covers loading, renaming, copying and removing such files, and asking for their existence
+    or size.
+    """
     folder.mkdir(exist_ok=True)
 
-    def aside(file: Any) -> str:
+    def redirect(file: Any) -> str:
         return str(folder / hashlib.sha256(os.path.abspath(file).encode()).hexdigest()[:16])
 
-    def has(file: Any) -> bool:
-        return isinstance(file, str | os.PathLike) and os.access(aside(file), os.R_OK)
+    def was_saved(file: Any) -> bool:
+        return isinstance(file, str | os.PathLike) and os.access(redirect(file), os.R_OK)
 
     def target(file: Any) -> str:
-        seen.saved(aside(file), os.path.basename(file))
-        return aside(file)
+        listener.saved(redirect(file), os.path.basename(file))
+        return redirect(file)
 
-    def saving(save: Any) -> Any:
+    def wrap_save(save: Any) -> Any:
         def function(obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
             return save(obj, target(f) if isinstance(f, str | os.PathLike) else f, *args, **kwargs)
 
         return function
 
-    def loading(load: Any) -> Any:
+    def wrap_load(load: Any) -> Any:
         def function(f: Any, *args: Any, **kwargs: Any) -> Any:
-            if has(f):
-                seen.loaded(f := aside(f))
+            if was_saved(f):
+                listener.loaded(f := redirect(f))
             return load(f, *args, **kwargs)
 
         return function
 
-    def moving(move: Any) -> Any:
+    def wrap_move(move: Any) -> Any:
         def function(src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
-            if not has(src):
+            if not was_saved(src):
                 return move(src, dst, *args, **kwargs)
             if os.path.isdir(dst):
                 dst = os.path.join(dst, os.path.basename(src))
-            return move(aside(src), target(dst), *args, **kwargs) and dst
+            return move(redirect(src), target(dst), *args, **kwargs) and dst
 
         return function
 
-    def using(use: Any) -> Any:
-        return lambda path, *args, **how: use(aside(path) if has(path) else path, *args, **how)
+    def wrap_path(use: Any) -> Any:
+        return lambda path, *args, **kw: use(
+            redirect(path) if was_saved(path) else path, *args, **kw
+        )
 
-    instead(torch, "save", saving)
-    instead(torch, "load", loading)
+    instead(torch, "save", wrap_save)
+    instead(torch, "load", wrap_load)
     for name in ("rename", "replace"):
-        instead(os, name, moving)
+        instead(os, name, wrap_move)
     for name in ("move", "copy", "copy2", "copyfile"):
-        instead(shutil, name, moving)
+        instead(shutil, name, wrap_move)
     for name in ("remove", "unlink"):
-        instead(os, name, using)
-    instead(os.path, "getsize", using)
-    asked: Any = ((os.path, "exists"), (os.path, "isfile"), (Path, "exists"), (Path, "is_file"))
-    for owner, name in asked:
-        instead(owner, name, lambda f: lambda file, **how: has(file) or f(file, **how))
+        instead(os, name, wrap_path)
+    instead(os.path, "getsize", wrap_path)
+    queries: Any = ((os.path, "exists"), (os.path, "isfile"), (Path, "exists"), (Path, "is_file"))
+    for owner, name in queries:
+        instead(owner, name, lambda f: lambda file, **kw: was_saved(file) or f(file, **kw))

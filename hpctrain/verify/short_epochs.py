@@ -1,7 +1,7 @@
-"""Shortens the epochs of a rehearsal, together with `len(loader)`.
+"""Shorten the epochs of the resume test, with a matching `len(loader)`.
 
-Schedulers, Lightning and the Hugging Face Trainer compute their place from the loader's length, so
-a pass that merely ended early would resume elsewhere than a real one.
+Schedulers, Lightning and the Hugging Face Trainer compute their position from the loader's length,
+so an epoch that merely ended early would resume at another position than a real one.
 """
 
 from __future__ import annotations
@@ -17,55 +17,58 @@ from hpctrain.verify.save_redirect import instead
 
 _MARK = "_hpctrain_batches"
 _DRAINED = 100_000
-"""Batches of indices that are drawn after the cut, so that a sampler reaches its own last lines."""
+"""Batches of indices drawn after the cut, so that a sampler's end-of-epoch code still runs."""
 
 
-def shorten_epochs(updates: int, passes: int, tell: Callable[[], None]) -> None:
-    """Cut the loaders that are created from now on. Local.
+def shorten_epochs(updates: int, passes: int, on_shortened: Callable[[], None]) -> None:
+    """Limit the epoch length of all data loaders that are created from now on. Local.
 
-    Streams stay whole, and so do loaders and samplers that keep their own position.
+    Iterable datasets keep their length, and so do loaders and samplers that save their own
+    position.
 
     Args:
-        updates: Updates in an epoch.
-        passes: Batches in an update. An incomplete update at the end of an epoch stays.
-        tell: Called for each loader that is cut.
+        updates: The number of updates per epoch.
+        passes: The number of micro-batches per update. An incomplete last update is kept.
+        on_shortened: Called for each loader that is shortened.
     """
-    changed: set[type] = set()
+    patched: set[type] = set()
 
-    def creating(create: Any) -> Any:
+    def wrap_init(create: Any) -> Any:
         def __init__(loader: Any, *args: Any, **kwargs: Any) -> None:
             create(loader, *args, **kwargs)
             sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
             parts = (loader, sampler, getattr(sampler, "sampler", None))
-            if isinstance(loader.dataset, IterableDataset) or any(
-                hasattr(one, "load_state_dict") for one in parts
-            ):
+            is_stateful = any(hasattr(part, "load_state_dict") for part in parts)
+            if isinstance(loader.dataset, IterableDataset) or is_stateful:
                 return
             try:
-                length, marks = len(sampler), vars(sampler)
+                length, attributes = len(sampler), vars(sampler)
             except (TypeError, NotImplementedError):  # endless, or a plain list
                 return
             if length > (batches := updates * passes + length % passes):
-                if type(sampler) not in changed:
-                    changed.add(type(sampler))
+                if type(sampler) not in patched:
+                    patched.add(type(sampler))
                     _obey_marks(type(sampler))
-                marks[_MARK] = batches
-                tell()
+                attributes[_MARK] = batches
+                on_shortened()
 
         return __init__
 
-    instead(DataLoader, "__init__", creating)
+    instead(DataLoader, "__init__", wrap_init)
 
 
-def _obey_marks(kind: type) -> None:
-    """Change the class itself: libraries recognise samplers by their exact type."""
+def _obey_marks(cls: type) -> None:
+    """Make a sampler class honor the batch limit that is set on its instances.
 
-    def most(sampler: Any) -> int:
-        return int(vars(sampler).get(_MARK, 0)) if type(sampler) is kind else 0
+    The class itself is patched, since libraries recognize samplers by their exact type.
+    """
+
+    def limit(sampler: Any) -> int:
+        return int(vars(sampler).get(_MARK, 0)) if type(sampler) is cls else 0
 
     def cut(indices: Iterator[Any], batches: int) -> Iterator[Any]:
         yield from islice(indices, batches)
         deque(islice(indices, _DRAINED), maxlen=0)
 
-    instead(kind, "__len__", lambda f: lambda one: min(f(one), most(one) or f(one)))
-    instead(kind, "__iter__", lambda f: lambda one: cut(f(one), most(one)) if most(one) else f(one))
+    instead(cls, "__len__", lambda f: lambda s: min(f(s), limit(s) or f(s)))
+    instead(cls, "__iter__", lambda f: lambda s: cut(f(s), limit(s)) if limit(s) else f(s))

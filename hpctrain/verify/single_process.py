@@ -1,6 +1,6 @@
-"""The script in one process, several times at once, and what differs from the ranks.
+"""Replay a recorded script in several single processes, and compare them with the ranks.
 
-`python -m hpctrain.verify.single_process FOLDER RANKS SECONDS train.py --lr 0.1`, without a launcher.
+Usage, without a launcher: `python -m hpctrain.verify.single_process FOLDER RANKS SECONDS train.py`.
 """
 
 from __future__ import annotations
@@ -24,74 +24,74 @@ from hpctrain.verify.replay import Repeater, in_turn, merged
 from hpctrain.verify.trace import Trace
 
 Names = dict[str, list[int]]
-"""Of repetitions, and the ranks whose data each takes."""
+"""Maps the name of each replay to the ranks whose data it uses."""
 _GONE = "it ended early"
 
 
-def main(folder: Path, ranks: int, limit_s: float, words: list[str]) -> None:
-    """Local. A repetition of each rank's part, of the whole, and one that shows rounding."""
-    every = [*range(ranks)]
-    recorded = [_read(folder / "once" / f"rank-{rank}") for rank in every]
-    again = [_read(folder / "again" / f"rank-{rank}") for rank in every]
-    errors = [f"rank {rank}: {one.error}" for rank, one in enumerate(recorded) if one.error]
-    if not errors and not all(one.steps for one in recorded):
+def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
+    """Run the per-rank, full-batch and perturbed replays, and write the findings. Local."""
+    all_ranks = [*range(ranks)]
+    recorded = [_read(folder / "once" / f"rank-{rank}") for rank in all_ranks]
+    resumed = [_read(folder / "again" / f"rank-{rank}") for rank in all_ranks]
+    errors = [f"rank {rank}: {t.error}" for rank, t in enumerate(recorded) if t.error]
+    if not errors and not all(t.steps for t in recorded):
         errors = ["no optimizer of torch's makes an update"]
-    waited = ("ended early", "stood still")
-    errors = [one for one in errors if not any(word in one for word in waited)] or errors
-    found = [Finding("followed", "warning", "; ".join(errors[:4]))]
-    raised = sorted(one for trace in recorded for one in trace.raised)
-    if raised and all(one.raised for one in recorded if one.error not in ("", _GONE)):
+    secondary = ("ended early", "stood still")
+    errors = [error for error in errors if not any(word in error for word in secondary)] or errors
+    findings = [Finding("followed", "warning", "; ".join(errors[:4]))]
+    raised = sorted(t for trace in recorded for t in trace.raised)
+    if raised and all(t.raised for t in recorded if t.error not in ("", _GONE)):
         text = f"the script itself fails on {ranks} ranks"
-        found = [Finding("followed", "warning", text, values={"said": raised[0][1]})]
+        findings = [Finding("followed", "warning", text, values={"said": raised[0][1]})]
     if not errors:
-        parts: Names = {f"part-{rank}": [rank] for rank in every}
-        names = parts | {"shaken": [0], "whole": every}
-        *once, shaken, whole = _side_by_side(folder, names, limit_s, words)
-        passes = [len(one.steps[0].losses) if one.steps else 0 for one in (once[0], recorded[0])]
+        parts: Names = {f"part-{rank}": [rank] for rank in all_ranks}
+        names = parts | {"shaken": [0], "whole": all_ranks}
+        *per_rank, perturbed, full = _side_by_side(folder, names, limit_s, argv)
+        passes = [len(t.steps[0].losses) if t.steps else 0 for t in (per_rank[0], recorded[0])]
         if passes[0] == ranks * passes[1]:
-            once, [whole] = [], _side_by_side(folder, {"in turn": every}, limit_s, words)
-        found = compare(Runs(recorded, once, shaken, whole), again)
-    (folder / "found.json").write_text(json.dumps([asdict(one) for one in found]))
+            per_rank, [full] = [], _side_by_side(folder, {"in turn": all_ranks}, limit_s, argv)
+        findings = compare(Runs(recorded, per_rank, perturbed, full), resumed)
+    (folder / "found.json").write_text(json.dumps([asdict(f) for f in findings]))
 
 
 def _read(path: Path) -> Trace:
-    found: Trace = trace.read(path, map_location="cpu") if path.exists() else Trace(error=_GONE)
-    return found
+    loaded: Trace = trace.read(path, map_location="cpu") if path.exists() else Trace(error=_GONE)
+    return loaded
 
 
-def _side_by_side(folder: Path, names: Names, limit_s: float, words: list[str]) -> list[Trace]:
-    """What each repetition saw."""
-    started = []
-    for name, taken in names.items():
+def _side_by_side(folder: Path, names: Names, limit_s: float, argv: list[str]) -> list[Trace]:
+    """Fork one process per replay, wait for all of them, and return their traces."""
+    children = []
+    for name, ranks in names.items():
         if not (child := os.fork()):
-            _repeat(folder, name, taken, limit_s, words)
-        started.append(child)
-    for child in started:
+            _repeat(folder, name, ranks, limit_s, argv)
+        children.append(child)
+    for child in children:
         os.waitpid(child, 0)
     return [_read(folder / name) for name in names]
 
 
-def _repeat(folder: Path, name: str, taken: list[int], limit_s: float, words: list[str]) -> None:
-    """In a process of its own; does not return."""
-    own = folder / f"of {name}"
-    os.environ.update(torch_env.variables(Launch("none", 0, 1, 0, False), own))
-    os.environ[OUT] = str(own / "run")
+def _repeat(folder: Path, name: str, rank_ids: list[int], limit_s: float, argv: list[str]) -> None:
+    """Replay the script on these ranks' data in a forked process; does not return."""
+    scratch = folder / f"of {name}"
+    os.environ.update(torch_env.variables(Launch("none", 0, 1, 0, False), scratch))
+    os.environ[OUT] = str(scratch / "run")
 
     def end() -> None:
-        seen.trace.passes, seen.trace.delivered = [], {}
-        trace.write(seen.trace, folder / name)
+        replayer.trace.passes, replayer.trace.delivered = [], {}
+        trace.write(replayer.trace, folder / name)
         run_script.leave()
 
-    def batches() -> list[dict[str, list[tuple[int, Any]]]]:
-        found = [trace.read(folder / "once" / f"batches-{rank}") for rank in taken]
-        return [merged(found)] if name == "in turn" else found
+    def load_batches() -> list[dict[str, list[tuple[int, Any]]]]:
+        by_rank = [trace.read(folder / "once" / f"batches-{rank}") for rank in rank_ids]
+        return [merged(by_rank)] if name == "in turn" else by_rank
 
-    ranks = {rank: _read(folder / "once" / f"rank-{rank}") for rank in {0, *taken}}
-    parts = [ranks[rank] for rank in taken]
+    traces = {rank: _read(folder / "once" / f"rank-{rank}") for rank in {0, *rank_ids}}
+    parts = [traces[rank] for rank in rank_ids]
     parts = [in_turn(parts)] if name == "in turn" else parts
-    seen = Repeater(parts, batches, ranks[0], shaken=name == "shaken", end=end)
-    install(seen, own)
-    run_script.run(words, seen, limit_s)
+    replayer = Repeater(parts, load_batches, traces[0], shaken=name == "shaken", end=end)
+    install(replayer, scratch)
+    run_script.run(argv, replayer, limit_s)
 
 
 if __name__ == "__main__":

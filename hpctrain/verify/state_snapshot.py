@@ -1,7 +1,8 @@
-"""Summarises the state of a running script: all that its variables reach, under the script's names.
+"""Take a compact snapshot of every value that a running script's variables can reach.
 
-The walk starts at the script's variables and enters containers, closures, the script's own classes
-and objects with a state. It calls nothing that communicates, so FSDP's shards are read as they lie.
+The traversal starts at the script's variables and enters containers, closures, the script's own
+classes and stateful objects. It calls nothing that communicates, so only the local FSDP shards are
+read.
 """
 
 from __future__ import annotations
@@ -26,96 +27,97 @@ from hpctrain import torch_compat
 from hpctrain.verify.trace import is_script
 
 Kind = Literal["object", "generator", "hook", "attribute", "variable", "data"]
-"""What holds a value: an object's `state_dict()`, a random generator, the state of a DDP hook, an
-attribute outside the `state_dict()`, a plain variable, or a loader with its sampler and data set.
+"""The kind of holder of a value: an object's `state_dict()`, an RNG, the state of a DDP hook, an
+attribute outside the `state_dict()`, a plain variable, or a loader with its sampler and dataset.
 """
 
 _SAMPLED = 64
-"""Entries of a tensor that are kept."""
+"""The number of elements of a tensor that a snapshot keeps."""
 _READ_WHOLE = 1 << 26
-"""Entries up to which a tensor's norm is taken."""
+"""The maximum number of elements over which a tensor's norm is computed."""
 _HASHED = 1 << 20
-"""Entries up to which a tensor has a checksum."""
+"""The maximum number of elements over which a tensor's checksum is computed."""
 _ITEMS = 2000
-"""A longer container is known by its length and its first items; a data set's, from 16 on."""
+"""Only the length and this many items of a container are recorded; 16 items inside a dataset."""
 _DEPTH = 8
 _OF_LIBRARIES = (
     "optimizer", "optimizers", "optim", "lr_scheduler", "scheduler", "scaler", "accelerator",
     "callbacks", "callback_handler", "model", "dataset", "sampler", "batch_sampler", "generator",
 )  # fmt: skip
-"""The attributes through which the walk passes a library's object, such as a trainer."""
+"""The only attributes that are followed in a library's object, such as a trainer."""
 _OF_MODULES = frozenset(vars(nn.Module()))
 _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
 class Value(NamedTuple):
-    """A number, tensor or random state, small enough to be kept for every update."""
+    """A summary of a number, tensor or RNG state, small enough to keep for every update."""
 
     text: str
-    """How a report shows it."""
+    """The value as a report prints it."""
     exact: Any
-    """What rounding cannot change: a shape, or all of a value that has no floating point."""
+    """The part that rounding cannot change: a shape, or all of a value without floating point."""
     numbers: Any = None
-    """An array of floating-point entries; of a tensor, the norm and a sample of them."""
+    """The floating-point part as an array; for a tensor, a sample of its elements and its norm."""
 
 
 class Leaf(NamedTuple):
-    """A value, and the variable or object that holds it."""
+    """One value in a state snapshot, with the variable or object that holds it."""
 
     value: Value
     owner: str
     kind: Kind
     given: bool
-    """Whether the owner was given to `track`."""
+    """True if the owner was given to `track`."""
     is_array: bool = False
-    """Whether it is a floating-point tensor or array of several entries."""
+    """True for a floating-point tensor or array with several elements."""
 
 
 Snapshot = dict[str, Leaf]
-"""By the expression with which the script would reach each value."""
+"""Maps the expression by which the script would reach a value to that value's entry."""
 
 
-def distance(one: Value, other: Value) -> float:
-    """Return the relative difference; infinity where no rounding explains it. Local."""
-    if one.exact != other.exact:
+def distance(first: Value, other: Value) -> float:
+    """Return the relative difference of two values; infinity if it is not rounding. Local."""
+    if first.exact != other.exact:
         return float("inf")
-    if one.numbers is None or np.array_equal(one.numbers, other.numbers):
+    if first.numbers is None or np.array_equal(first.numbers, other.numbers):
         return 0.0
-    a, b = (np.clip(value.numbers, -1e150, 1e150) for value in (one, other))
+    a, b = (np.clip(value.numbers, -1e150, 1e150) for value in (first, other))
     return float(np.linalg.norm(a - b) / max(np.linalg.norm(a), np.linalg.norm(b), 1e-300))
 
 
-def value_of(one: Any) -> Value | None:
-    """Summarise a number, text, tensor, array or random generator; None for all else. Local."""
-    if isinstance(one, np.generic):
-        one = one.item()
-    if isinstance(one, float):
-        return Value(f"{one:.7g}", "float", np.nan_to_num(np.array([one])))
-    if one is None or isinstance(one, int | str):
-        return Value(f"{one!r:.60}", one)
-    if isinstance(one, _GENERATORS):
-        bits = zlib.crc32(_random_state(one))
+def value_of(obj: Any) -> Value | None:
+    """Summarize a number, string, tensor, array or RNG; return None for anything else. Local."""
+    if isinstance(obj, np.generic):
+        obj = obj.item()
+    if isinstance(obj, float):
+        return Value(f"{obj:.7g}", "float", np.nan_to_num(np.array([obj])))
+    if obj is None or isinstance(obj, int | str):
+        return Value(f"{obj!r:.60}", obj)
+    if isinstance(obj, _GENERATORS):
+        bits = zlib.crc32(_random_state(obj))
         return Value(f"the random state {bits:08x}", bits)
     with suppress(TypeError, ValueError, RuntimeError):  # a type without numbers, or freed storage
-        if isinstance(one, np.ndarray):
-            return _tensor(torch.tensor(one if one.size <= _HASHED else one.flat[:_HASHED]))
-        if isinstance(one, Tensor):
-            return _tensor(one)
+        if isinstance(obj, np.ndarray):
+            return _tensor(torch.tensor(obj if obj.size <= _HASHED else obj.flat[:_HASHED]))
+        if isinstance(obj, Tensor):
+            return _tensor(obj)
     return None
 
 
-def _random_state(one: Any) -> bytes:
-    if isinstance(one, torch.Generator):
-        return one.get_state().numpy().tobytes()
-    if isinstance(one, np.random.RandomState):
-        state: Any = one.get_state(legacy=False)["state"]
+def _random_state(rng: Any) -> bytes:
+    if isinstance(rng, torch.Generator):
+        return rng.get_state().numpy().tobytes()
+    if isinstance(rng, np.random.RandomState):
+        state: Any = rng.get_state(legacy=False)["state"]
         return repr({name: np.asarray(part).tolist() for name, part in state.items()}).encode()
-    if isinstance(one, np.random.Generator):
-        return repr(one.bit_generator.state).encode()
-    return b"" if isinstance(one, random.SystemRandom) else repr(one.getstate()).encode()
+    if isinstance(rng, np.random.Generator):
+        return repr(rng.bit_generator.state).encode()
+    return b"" if isinstance(rng, random.SystemRandom) else repr(rng.getstate()).encode()
 
 
 def _tensor(tensor: Tensor) -> Value:
+    """Summarize a tensor's local shard: a checksum for integers, else its norm and a sample."""
     local = torch_compat.local_tensor(tensor).detach()
     local = local.coalesce().values() if local.is_sparse else local
     shape = tuple(local.shape)
@@ -135,7 +137,7 @@ def _tensor(tensor: Tensor) -> Value:
 
 
 def script_variables() -> Iterator[tuple[str, Any]]:
-    """Yield the variables of the script's functions that are running, and of its modules. Local."""
+    """Yield the local variables of the script's running functions, and its globals. Local."""
     frames, frame = [], sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__") != "runpy":
         frame = frame.f_back
@@ -145,12 +147,12 @@ def script_variables() -> Iterator[tuple[str, Any]]:
         yield from [*frame.f_locals.items()]
     for name, module in _own_modules(len(sys.modules)):
         prefix = "" if name == "__main__" else f"{name}."
-        yield from [(prefix + key, one) for key, one in vars(module).items()]
+        yield from [(prefix + key, value) for key, value in vars(module).items()]
 
 
 @cache
 def _own_modules(imported: int) -> list[tuple[str, ModuleType]]:
-    """The script's modules; they are looked for again when more have been `imported`."""
+    """Return the user's modules; `imported` invalidates the cache after further imports."""
     return [
         (name, module)
         for name, module in [*sys.modules.items()]
@@ -158,104 +160,105 @@ def _own_modules(imported: int) -> list[tuple[str, ModuleType]]:
     ]
 
 
-def _is_own(kind: type) -> bool:
-    """Whether the script defines this class."""
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    return kind is SimpleNamespace or is_script(file or "<")
+def _is_own(cls: type) -> bool:
+    """Return True if the class is defined in the user's script rather than in a library."""
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
+    return cls is SimpleNamespace or is_script(file or "<")
 
 
 class Walk:
-    """Takes one snapshot. Local.
+    """Builds one state snapshot by a breadth-first traversal of the script's objects. Local.
 
     Args:
-        roots: Names and values, as `script_variables` gives them.
-        given: The objects that were given to `track`.
+        roots: The names and values of the script's variables.
+        tracked: The objects that were given to `track`.
 
     Attributes:
-        found: The snapshot.
-        names: The names of the modules' parameters, by their `id`.
+        snapshot: The resulting snapshot.
+        parameter_names: The names of the modules' parameters, by their `id`.
     """
 
     def __init__(self, roots: Iterable[tuple[str, Any]], given: Mapping[str, Any]) -> None:
         self.found: Snapshot = {}
         self.names: dict[int, str] = {}
-        self._given = {id(one) for one in given.values()}
-        modules = [one for one in given.values() if isinstance(one, nn.Module)]
-        self._given |= {id(part) for one in modules for part in one.modules()}
+        self._given = {id(obj) for obj in given.values()}
+        modules = [obj for obj in given.values() if isinstance(obj, nn.Module)]
+        self._given |= {id(part) for obj in modules for part in obj.modules()}
         self._seen: dict[int, Any] = {}
         self._queue: deque[tuple[str, Any, str, Kind, bool, int]] = deque()
         named: dict[str, Any] = {}
-        for name, one in roots:
+        for name, obj in roots:
             if not name.rpartition(".")[2].startswith("__"):
-                while name in named and named[name] is not one:
+                while name in named and named[name] is not obj:
                     name += "'"
-                named[name] = one
-        for some in (named, {name + "'" * (name in named): one for name, one in given.items()}):
-            self._queue.extend(
-                (name, one, name, "variable", False, 0) for name, one in some.items()
-            )
+                named[name] = obj
+        for batch in (named, {name + "'" * (name in named): obj for name, obj in given.items()}):
+            self._queue.extend((n, obj, n, "variable", False, 0) for n, obj in batch.items())
             while self._queue:  # breadth first, so that an object gets its shortest name
                 self._visit(*self._queue.popleft())
 
-    def _visit(self, path: str, one: Any, owner: str, kind: Kind, given: bool, depth: int) -> None:
-        if isinstance(one, nn.Parameter) and kind != "object":
+    def _visit(
+        self, path: str, obj: Any, owner: str, kind: Kind, tracked: bool, depth: int
+    ) -> None:
+        """Add a value to the snapshot, or queue the children of an object that was not seen yet."""
+        if isinstance(obj, nn.Parameter) and kind != "object":
             return  # its module or its optimizer has it
-        is_generator = isinstance(one, _GENERATORS)
-        if is_generator or (value := value_of(one)) is None:
-            if id(one) in self._seen or depth > _DEPTH:
+        is_generator = isinstance(obj, _GENERATORS)
+        if is_generator or (value := value_of(obj)) is None:
+            if id(obj) in self._seen or depth > _DEPTH:
                 return
-            self._seen[id(one)] = one
-            inner = (
-                torch_compat.child_dict(one).get("module") if isinstance(one, nn.Module) else None
-            )  # of DDP
-            given |= id(one) in self._given or (inner is not None and id(inner) in self._given)
+            self._seen[id(obj)] = obj
+            children = torch_compat.child_dict(obj) if isinstance(obj, nn.Module) else {}
+            inner = children.get("module")  # the model inside a DDP wrapper
+            tracked |= id(obj) in self._given or (inner is not None and id(inner) in self._given)
             if not is_generator:
-                for step, part, *held in self._parts(path, one, owner, kind):
-                    self._queue.append((path + step, part, held[0], held[1], given, depth + 1))
+                for step, part, holder, role in self._parts(path, obj, owner, kind):
+                    self._queue.append((path + step, part, holder, role, tracked, depth + 1))
                 return
-            value = value_of(one)
+            value = value_of(obj)
             if kind == "variable":
                 owner, kind = path, "generator"
-        if value is not None and not (isinstance(one, str) and kind != "variable"):
+        if value is not None and not (isinstance(obj, str) and kind != "variable"):
             is_array = value.numbers is not None and len(value.numbers) > 1
-            self.found[path] = Leaf(value, owner, kind, given, is_array)
+            self.found[path] = Leaf(value, owner, kind, tracked, is_array)
 
-    def _parts(self, path: str, one: Any, owner: str, kind: Kind) -> Iterator[tuple[Any, ...]]:
-        """What an object holds: how the path goes on, the value, and its owner and kind."""
-        if isinstance(one, dict | list | tuple | deque | set):
-            yield from ((step, part, owner, kind) for step, part in _items(one, kind))
+    def _parts(self, path: str, obj: Any, owner: str, kind: Kind) -> Iterator[tuple[Any, ...]]:
+        """Yield (path suffix, value, owner, kind) for each value that an object holds."""
+        if isinstance(obj, dict | list | tuple | deque | set):
+            yield from ((step, part, owner, kind) for step, part in _items(obj, kind))
             return
-        if isinstance(one, FunctionType | MethodType | partial):
-            yield from ((step, part, owner, kind) for step, part in _captured(one))
+        if isinstance(obj, FunctionType | MethodType | partial):
+            yield from ((step, part, owner, kind) for step, part in _captured(obj))
             return
-        if isinstance(one, type) and _is_own(one):
-            yield from ((f".{n}", v, owner, kind) for n, v in vars(one).items() if n[:2] != "__")
-        is_ours = type(one).__module__.startswith("hpctrain.")
-        if isinstance(one, type | ModuleType | logging.Logger) or is_ours:
+        if isinstance(obj, type) and _is_own(obj):
+            yield from ((f".{n}", v, owner, kind) for n, v in vars(obj).items() if n[:2] != "__")
+        is_ours = type(obj).__module__.startswith("hpctrain.")
+        if isinstance(obj, type | ModuleType | logging.Logger) or is_ours:
             return
-        attributes = dict(getattr(one, "__dict__", {}))
-        if isinstance(one, DataLoader | Dataset | Sampler):
+        attributes = dict(getattr(obj, "__dict__", {}))
+        if isinstance(obj, DataLoader | Dataset | Sampler):
             kind = "data"
-        elif isinstance(one, nn.Module):
-            yield from self._module(path, one)
+        elif isinstance(obj, nn.Module):
+            yield from self._module(path, obj)
             return
-        elif isinstance(one, torch.optim.Optimizer) and "param_groups" in attributes:
-            yield from ((step, part, path, "object") for step, part in _optimizer(one))
+        elif isinstance(obj, torch.optim.Optimizer) and "param_groups" in attributes:
+            yield from ((step, part, path, "object") for step, part in _optimizer(obj))
             owner, kind = path, "attribute"
             attributes = {n: v for n, v in attributes.items() if n not in ("state", "param_groups")}
-        elif hasattr(type(one), "state_dict") and not isinstance(one, torch.optim.Optimizer):
-            with suppress(Exception):  # of whatever kind: it is the script's own code
-                state = dict(one.state_dict())
+        elif hasattr(type(obj), "state_dict") and not isinstance(obj, torch.optim.Optimizer):
+            with suppress(Exception):  # the script's own state_dict() can raise anything
+                state = dict(obj.state_dict())
                 yield from ((f".{name}", part, path, "object") for name, part in state.items())
                 attributes = {n: v for n, v in attributes.items() if n not in state}
             owner, kind = path, "attribute"
         if kind == "hook":
-            attributes |= {name: getattr(one, name, None) for name in getattr(one, "__slots__", ())}
+            attributes |= {name: getattr(obj, name, None) for name in getattr(obj, "__slots__", ())}
         for name, part in attributes.items():
-            if kind == "hook" or _is_own(type(one)) or name in _OF_LIBRARIES:
+            if kind == "hook" or _is_own(type(obj)) or name in _OF_LIBRARIES:
                 yield f".{name}", part, owner, kind
 
     def _module(self, path: str, module: nn.Module) -> Iterator[tuple[Any, ...]]:
+        """Yield a module's parameters, buffers, hook states and mutable attributes, recursively."""
         for prefix, part in module.named_modules():
             if part is not module and id(part) in self._seen:
                 continue
@@ -270,13 +273,13 @@ class Walk:
             yield f"{at}training", part.training, path, "attribute"
             for number, (_, state) in enumerate(torch_compat.ddp_comm_hooks(part)):
                 yield f"{at}hook_state[{number}]", state, path, "hook"
-            for name, held in vars(part).items():
-                if name not in _OF_MODULES and (_is_own(type(part)) or _may_change(name, held)):
-                    yield at + name, held, path, "attribute"
+            for name, value in vars(part).items():
+                if name not in _OF_MODULES and (_is_own(type(part)) or _may_change(name, value)):
+                    yield at + name, value, path, "attribute"
 
 
 def _may_change(name: str, value: Any) -> bool:
-    """Whether an attribute of a library's module is one that loops set, as a dropout rate."""
+    """Return True for a library module's attribute that loops may set, like a dropout rate."""
     return isinstance(value, float) and not name.startswith("_")
 
 
@@ -290,21 +293,21 @@ def _items(container: Any, kind: Kind) -> Iterator[tuple[str, Any]]:
 
 
 def _captured(function: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the values bound in a `partial`, or in a script function's closure and attributes."""
     if isinstance(function, partial):
         yield from ((".args", function.args), (".keywords", function.keywords))
     elif isinstance(function, FunctionType) and is_script(function.__code__.co_filename):
-        for name, cell in zip(
-            function.__code__.co_freevars, function.__closure__ or (), strict=True
-        ):
+        cells = function.__closure__ or ()
+        for name, cell in zip(function.__code__.co_freevars, cells, strict=True):
             with suppress(ValueError):  # it has no value yet
                 yield f".{name}", cell.cell_contents
         yield from ((f".{name}", part) for name, part in vars(function).items())
 
 
 def _optimizer(optimizer: torch.optim.Optimizer) -> Iterator[tuple[str, Any]]:
-    parameters = [one for group in optimizer.param_groups for one in group["params"]]
+    parameters = [p for group in optimizer.param_groups for p in group["params"]]
     for number, group in enumerate(optimizer.param_groups):
-        settings = {name: one for name, one in group.items() if name != "params"}
+        settings = {name: value for name, value in group.items() if name != "params"}
         yield f".param_groups[{number}]", settings
     for number, parameter in enumerate(parameters):
         yield f".state[{number}]", optimizer.state.get(parameter, {})

@@ -1,4 +1,4 @@
-"""What one process saw of a script, as it is kept and compared."""
+"""The trace that `verify` records of a script's training in one process, and its file I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch import load as torch_load  # by these names also when a script's own go elsewhere
+from torch import load as torch_load  # bound now, before verify redirects the script's files
 from torch import save as torch_save
 
 from hpctrain.state import State
@@ -26,32 +26,35 @@ _LIBRARIES = (
 
 @dataclass
 class Epoch:
-    """A pass over a `DataLoader`."""
+    """The sample indices that one pass over a `DataLoader` has yielded."""
 
     line: str
     trains: bool
     step: int
-    """Updates before it."""
+    """The number of updates before this epoch."""
     data: str = ""
-    """Tells data sets apart; "" where that is unknown."""
+    """A fingerprint that tells datasets apart; "" if unknown."""
     batches: list[list[int]] | None = field(default_factory=list)
-    """Places in the data set, batch by batch; None where samples have none."""
+    """The dataset indices of each batch; None if the samples have no integer indices."""
     rest: list[int] = field(default_factory=list)
-    """What would have come, had the pass not been cut short."""
+    """The indices that would have followed if the epoch had not been shortened."""
     ended: bool = False
-    """Whether all its places are known."""
+    """True if all of the epoch's indices are known."""
     learnt: bool = False
-    """Whether a backward pass followed on one of its batches."""
+    """True if a backward pass followed one of the epoch's batches."""
     reseeded: bool = False
-    """Whether its sampler has a `set_epoch`."""
+    """True if the sampler has a `set_epoch` method."""
 
     def samples(self) -> list[int]:
-        """All of them, in their order."""
-        return [place for batch in self.batches or () for place in batch] + self.rest
+        """Return the dataset indices of the entire epoch, in the sampler's order."""
+        return [index for batch in self.batches or () for index in batch] + self.rest
 
 
 class Pass(NamedTuple):
-    """Of a model: updates before it, its tensors (None with a graph), the random state."""
+    """One call of a model: the update number, its input tensors and the RNG state.
+
+    An input that is part of an autograd graph is stored as None.
+    """
 
     step: int
     inputs: list[Tensor | None]
@@ -59,7 +62,7 @@ class Pass(NamedTuple):
 
 
 class Update(NamedTuple):
-    """Of an optimizer: its groups' settings, its gradients, and its parameters afterwards."""
+    """The hyperparameters, full gradients and resulting parameters of one optimizer step."""
 
     settings: list[dict[str, Any]]
     gradients: list[Tensor | None]
@@ -68,118 +71,125 @@ class Update(NamedTuple):
 
 @dataclass
 class Step:
-    """An update, with what led to it. Lists of tensors are sketches, one for each parameter."""
+    """The recorded data of one optimizer step, from the model's inputs to the new weights.
+
+    Each list of tensors holds sketches, one per parameter.
+    """
 
     number: int = 0
     lines: dict[str, str] = field(default_factory=dict)
-    """Of the script: "forward", "backward", "clip between", "clip", "schedule" and "step"."""
+    """The script's source lines of "forward", "backward", "clip between", "clip", "schedule" and
+    "step".
+    """
     inputs: list[str] = field(default_factory=list)
-    """Of what the models got, pass by pass."""
+    """A hash of the model's inputs for each forward pass."""
     rows: int = 0
-    """Samples that the models got, each view of one counted."""
+    """The number of input rows that the models got; each view of a sample counts."""
     given: int = 0
-    """Samples that came from a `DataLoader`; 0 where that is unknown."""
+    """The number of samples that came from a `DataLoader`; 0 if unknown."""
     counted: float = 0.0
-    """Targets that the losses counted; 0 where no such loss was seen."""
+    """The number of targets that the losses counted; 0 if no such loss was seen."""
     losses: list[float] = field(default_factory=list)
     divisors: list[float] = field(default_factory=list)
     """Numbers by which the script has divided its losses, such as the count of a mask."""
     sums: bool = False
-    """Whether a loss seems to be a sum over the batch."""
+    """True if a loss appears to be a sum over the batch rather than a mean."""
     draws: list[list[tuple[str, str]]] = field(default_factory=list)
-    """Digests of each of torch's generators, before and after what comes between a batch and the
-    end of the model's forward pass.
+    """Hashes of each torch RNG's state: when a batch arrived, and after the model's forward pass.
     """
     masked: bool = False
-    """Whether dropout would have drawn from them."""
+    """True if dropout would have drawn random numbers."""
     buffers: dict[str, Tensor] = field(default_factory=dict)
     names: list[str] = field(default_factory=list)
     before: list[Tensor] = field(default_factory=list)
     gradient: list[Tensor] = field(default_factory=list)
-    """Before it was clipped."""
+    """The gradients before clipping."""
     between: list[Tensor] = field(default_factory=list)
-    """What was clipped before the last backward pass, and how it was until then."""
+    """The gradients, as they were before it, of a clipping that preceded the last backward pass."""
     clipped: list[bool] = field(default_factory=list)
     used: list[Tensor] = field(default_factory=list)
-    """Gradients as the optimizer got them."""
+    """The gradients as the optimizer received them."""
     state: list[Tensor] = field(default_factory=list)
-    """Of the optimizer, before the update."""
+    """The optimizer's state tensors before the update."""
     after: list[Tensor] = field(default_factory=list)
     lr: list[float] = field(default_factory=list)
     schedules: int = 0
-    """How often a schedule has gone on since the last update."""
+    """The number of learning rate scheduler steps since the previous update."""
     watched: list[float] = field(default_factory=list)
-    """What `ReduceLROnPlateau` got since the last update."""
+    """The values passed to `ReduceLROnPlateau.step` since the previous update."""
     accelerated: bool = False
-    """Whether that is Accelerate's, which goes on for each rank, and counts their batches too."""
+    """True if the scheduler is Accelerate's, which steps once per rank to count all their batches.
+    """
     threshold: float = 0.0
     averages: bool = False
-    """Whether the optimizer itself averages gradients, as Horovod's."""
+    """True if the optimizer itself averages the gradients, as Horovod's does."""
 
 
 @dataclass
 class Trace:
-    """All that one process saw, and what a repetition needs."""
+    """Everything that one process recorded of a script, including the data for a replay."""
 
     steps: list[Step] = field(default_factory=list)
     epochs: list[Epoch] = field(default_factory=list)
     error: str = ""
-    """Why it ended early."""
+    """The reason why the script ended early; "" if it did not."""
     unfinished: str = ""
-    """Why the last updates are missing, where the earlier ones can be compared."""
+    """The reason why the last updates are missing, if the earlier ones can still be compared."""
     raised: list[tuple[float, str]] = field(default_factory=list)
-    """When, and the script's own error as Python shows it."""
+    """The time and the formatted traceback of each error that the script itself raised."""
     replaced: int = 0
-    """Inputs of models that a repetition had to replace, since the script made others."""
+    """The number of model inputs that a replay had to replace, since the script made others."""
     normalises: bool = False
-    """Whether a model has batch normalisation that learns."""
+    """True if a model has batch normalization in training mode."""
     synced: bool = False
-    """Whether that sees the samples of all ranks."""
+    """True if its batch normalization uses the samples of all ranks."""
     attached: bool = False
-    """Whether the script has called `hpctrain.attach` or `hpctrain.reconcile`."""
+    """True if the script has called `hpctrain.attach` or `hpctrain.reconcile`."""
     lossy: bool = False
-    """Whether gradients are sent with fewer bits, or not whole."""
+    """True if gradients are quantized, sparsified or delayed in the exchange."""
     eps: float = 0.0
-    """Of the parameters' type."""
+    """The machine epsilon of the parameters' dtype."""
     saved: dict[str, int] = field(default_factory=dict)
-    """Updates before each file was written."""
+    """The number of updates that had been made when each file was saved."""
     loaded: str = ""
-    """The first of these files that was read."""
+    """The first of the saved files that the script loaded."""
     passes: list[Pass] = field(default_factory=list)
     delivered: dict[str, list[tuple[int, State]]] = field(default_factory=dict)
-    """Updates before each batch, and the random state as it came; by the place of the epoch."""
+    """For each epoch key and batch: the number of earlier updates, and the RNG state at its
+    arrival.
+    """
     seeds: dict[str, list[Any]] = field(default_factory=dict)
     lengths: dict[str, list[int]] = field(default_factory=dict)
-    """Of its loaders, by the line that asks."""
+    """The results of `len(loader)`, by the source line that called it."""
     starts: list[dict[str, Tensor]] = field(default_factory=list)
-    """Of each model, when it was first called. This and what follows only rank 0 keeps."""
+    """Each model's tensors at its first call. Only rank 0 keeps this and the following fields."""
     clippings: list[list[Tensor | None]] = field(default_factory=list)
-    """Gradients before each."""
+    """The full gradients before each clipping call."""
     updates: list[Update] = field(default_factory=list)
 
 
-def write(what: Any, path: Path) -> None:
-    """Whole or not at all. Local."""
-    torch_save(what, path.with_suffix(".part"))
+def write(obj: Any, path: Path) -> None:
+    """Pickle an object to a file atomically, through a temporary file. Local."""
+    torch_save(obj, path.with_suffix(".part"))
     path.with_suffix(".part").rename(path)
 
 
-def read(path: Path, **where: Any) -> Any:
-    """What `write` has written; `where` as for `torch.load`. Local."""
-    return torch_load(path, weights_only=False, **where)
+def read(path: Path, **options: Any) -> Any:
+    """Load a pickled trace or other object; keyword arguments go to `torch.load`. Local."""
+    return torch_load(path, weights_only=False, **options)
 
 
 def is_script(file: str) -> bool:
-    """Whether a source file is the user's own, and no library's. Local."""
+    """Return True if a source file is the user's own rather than a library's. Local."""
     return not file.startswith(_LIBRARIES)
 
 
 def script_line(frame: FrameType | None = None) -> str:
-    """Where the script is at present, as "train.py:31": the innermost line that is no library's."""
+    """Return the innermost stack frame in the user's code, formatted as "train.py:31"."""
     frame = frame or sys._getframe(1)
     while frame is not None and not is_script(frame.f_code.co_filename):
         frame = frame.f_back
     if frame is None:
         return "the script"
-    path, here = Path(frame.f_code.co_filename), Path.cwd()
-    return f"{path.relative_to(here) if path.is_relative_to(here) else path}:{frame.f_lineno}"
+    path, cwd = Path(frame.f_code.co_filename), Path.cwd()
+    return f"{path.relative_to(cwd) if path.is_relative_to(cwd) else path}:{frame.f_lineno}"

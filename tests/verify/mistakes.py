@@ -1,4 +1,4 @@
-"""Mistakes of public reports, each as a change to a script that is sound without it."""
+"""Publicly reported data-parallel bugs, each as an edit to an otherwise correct script."""
 
 from __future__ import annotations
 

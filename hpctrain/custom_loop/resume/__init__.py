@@ -1,1 +1,1 @@
-"""TODO."""
+"""Checkpointing, resume and metrics for custom training loops that call `hpctrain.track`."""

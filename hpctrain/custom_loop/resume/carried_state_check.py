@@ -1,12 +1,12 @@
-"""What a loop takes over from one step to the next, which no checkpoint holds.
+"""Warn about tensors that a training loop carries across steps and no checkpoint saves.
 
-    batch = draw()                      # the first one
+    batch = draw()                      # the first batch
     for step in sync.steps(n):
         loss = model(batch).mean()
-        batch = draw()                  # the next one, while the device computes
+        batch = draw()                  # prefetch the next one while the device computes
 
-A continued script draws its first batch anew: one comes twice, and another never. The source tells:
-such a name is read in the loop's body before it gets a value there.
+A resumed script draws its first batch again, so one batch is repeated and another is lost. Such a
+variable is found in the source: the loop body reads it before assigning it.
 """
 
 from __future__ import annotations
@@ -27,45 +27,44 @@ _LATER = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
 
 
 def noting_held_over(
-    numbers: Iterator[int], script: FrameType, warn: Callable[[str, str], None]
+    steps: Iterator[int], frame: FrameType, warn: Callable[[str, str], None]
 ) -> Iterator[int]:
-    """Yield the numbers, and warn if their loop holds tensors over from one to the next. Local.
+    """Yield the step indices, and warn if their loop carries tensors across steps. Local.
 
     Args:
-        numbers: Of the steps.
-        script: Where the loop's line runs at present.
+        steps: The step indices that the loop iterates over.
+        frame: The script's frame, currently at the line of the `for` statement.
         warn: Takes the category and the text of the warning.
     """
-    names = _taken_over(script)
-    for done, number in enumerate(numbers):
-        if done == 1 and (held := [name for name in names if _is_data(script.f_locals.get(name))]):
+    names = _taken_over(frame)
+    for done, step in enumerate(steps):
+        if done == 1 and (data := [name for name in names if _is_data(frame.f_locals.get(name))]):
             warn(
                 "data",
-                f"the loop holds {', '.join(held)} over from one step to the next, and a continued "
-                "run begins without. Fetch each batch in the step that trains on it; what must "
-                "stay belongs into a dictionary that track knows: sync.track(held=held)",
+                f"the loop carries {', '.join(data)} over from one step to the next, and a resumed "
+                "run starts without it. Fetch each batch in the step that trains on it, or keep "
+                "the value in a dictionary that you give to track: sync.track(held=held)",
             )
-        yield number
+        yield step
 
 
 def source_of(frame: FrameType) -> ast.Module:
-    """Parse the file that a frame runs; the module is empty where there is no source. Local."""
+    """Parse the source file of a stack frame; return an empty module if there is none. Local."""
     try:
         return ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-    except SyntaxError:  # a cell with commands of its notebook
+    except SyntaxError:  # a notebook cell with magic commands
         return ast.Module([], [])
 
 
 def _is_data(value: Any) -> bool:
-    """A batch or a state, not a number of the script's own statistics."""
-    ends = tensors_of(value)
-    return any(isinstance(one, (Tensor, np.ndarray)) and one.ndim > 0 for one in ends)
+    """Return True if the value holds a non-scalar tensor or array, such as a batch."""
+    return any(isinstance(t, (Tensor, np.ndarray)) and t.ndim > 0 for t in tensors_of(value))
 
 
-def _taken_over(script: FrameType) -> list[str]:
-    """Names that the loop at this line reads before it gives them a value, and gives one later."""
-    line = script.f_lineno
-    for node in ast.walk(source_of(script)):
+def _taken_over(frame: FrameType) -> list[str]:
+    """Return the variables that the loop at the frame's line reads before it assigns them."""
+    line = frame.f_lineno
+    for node in ast.walk(source_of(frame)):
         if isinstance(node, ast.For) and node.iter.lineno <= line <= (node.iter.end_lineno or 0):
             flow = _Flow()
             flow.follow(node.body, set())
@@ -74,43 +73,50 @@ def _taken_over(script: FrameType) -> list[str]:
 
 
 class _Flow:
-    """Follows the names through a loop's body; loops inside run at least once."""
+    """Finds variables that a loop body reads before assignment; inner loops run at least once."""
 
     def __init__(self) -> None:
         self.read_first: set[str] = set()
         self.given: set[str] = set()
 
-    def follow(self, body: list[Any], has: set[str]) -> set[str]:
-        """Names that surely have a value of this step behind these statements; `has`: before."""
+    def follow(self, body: list[Any], defined: set[str]) -> set[str]:
+        """Analyze a block, and return the variables that are certainly assigned after it.
+
+        Args:
+            body: The statements of the block.
+            defined: The variables that are certainly assigned in this step before the block.
+        """
         for statement in body:
             if isinstance(statement, (ast.FunctionDef, ast.ClassDef)):
                 continue
-            read, given = _names(statement)
-            self.read_first |= read - has
-            self.given |= given
-            has = has | given
+            read, assigned = _names(statement)
+            self.read_first |= read - defined
+            self.given |= assigned
+            defined = defined | assigned
             if isinstance(statement, ast.If):
-                has = self.follow(statement.body, has) & self.follow(statement.orelse, has)
+                defined = self.follow(statement.body, defined) & self.follow(
+                    statement.orelse, defined
+                )
                 continue
             for inner in ("body", "handlers", "orelse", "finalbody", "cases"):
-                has = self.follow(getattr(statement, inner, []), has)
-        return has
+                defined = self.follow(getattr(statement, inner, []), defined)
+        return defined
 
 
 def _names(node: ast.AST) -> tuple[set[str], set[str]]:
-    """Those that a statement reads and those that it gives a value, without statements inside."""
+    """Return the variables that a statement reads and assigns, ignoring nested statements."""
     read: set[str] = set()
-    given: set[str] = set()
+    assigned: set[str] = set()
     if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
         read.add(node.target.id)
-    for part in ast.iter_child_nodes(node):
-        if isinstance(part, _LATER):
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, _LATER):
             continue
-        if isinstance(part, ast.Name):
-            (given if isinstance(part.ctx, ast.Store) else read).add(part.id)
-        inner_read, inner_given = _names(part)
-        if isinstance(part, _COMPREHENSIONS):
-            inner_read, inner_given = inner_read - inner_given, set()
+        if isinstance(child, ast.Name):
+            (assigned if isinstance(child.ctx, ast.Store) else read).add(child.id)
+        inner_read, inner_assigned = _names(child)
+        if isinstance(child, _COMPREHENSIONS):
+            inner_read, inner_assigned = inner_read - inner_assigned, set()
         read |= inner_read
-        given |= inner_given
-    return read, given
+        assigned |= inner_assigned
+    return read, assigned

@@ -1,6 +1,6 @@
-"""What a resume needs to know of a script's `DistributedDataParallel`, and to rebuild in it.
+"""Inspect a script's `DistributedDataParallel` wrapper, and rebuild its buckets on resume.
 
-torch has no public interface for any of this, so every use of DDP's internals is in this file.
+torch has no public interface for this; the private attributes are read through `torch_compat`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from hpctrain.state import plain_name
 
 
 def hook_states(ddp: Any) -> list[Any]:
-    """Return the states of the communication hooks that have one. Local."""
+    """Return the state objects of DDP's communication hooks, such as PowerSGD's. Local."""
     states = [state for _, state in torch_compat.ddp_comm_hooks(ddp)]
     return [
         state
@@ -38,7 +38,7 @@ def equal_parameters(ddp: Any, world_size: int) -> list[str]:
 
 
 def bucket_order(ddp: Any) -> list[int]:
-    """Return the parameters' indices in the order of the buckets; [] before the rebuild. Local.
+    """Return parameter indices in DDP's bucket order; [] before its bucket rebuild. Local.
 
     DDP rebuilds its buckets after the first step, in the order in which gradients arrived.
     """
@@ -75,8 +75,8 @@ def reduce_also(ddp: Any, unfrozen: Collection[Tensor]) -> None:
     Raises:
         UsageError: DDP cannot be rebuilt, because of a hook or a process group of its own.
     """
-    own = {id(parameter) for parameter in ddp.module.parameters()}
-    if not any(id(parameter) in own for parameter in unfrozen):
+    module_ids = {id(parameter) for parameter in ddp.module.parameters()}
+    if not any(id(parameter) in module_ids for parameter in unfrozen):
         return
     if torch_compat.ddp_comm_hooks(ddp) or ddp.process_group is not dist.group.WORLD:
         raise UsageError(

@@ -1,4 +1,4 @@
-"""Keeps checkpoints out of the middle of a gradient accumulation."""
+"""Defer checkpoints until the current gradient accumulation has ended in an optimizer step."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ from hpctrain.models.dtensor import local_part
 from hpctrain.trainer import stop_request
 
 PATIENCE_S = {stop_request.TERM: 15.0, stop_request.USR1: 45.0, stop_request.INT: 45.0}
-"""How long a signal waits for the update. SLURM kills a job 30 s after its SIGTERM by default."""
+"""Seconds that a stop signal waits for the next optimizer step. By default SLURM kills a job 30 s
+after its SIGTERM.
+"""
 _MOST_UPDATES = 8
-"""A save gives up if gradients were left over after so many updates in a row."""
+"""A checkpoint stops waiting if gradients are still pending after this many updates in a row."""
 
 
 class Accumulation:
-    """Tells whether a save that is due has to wait for an update. Every method is local.
+    """Decides if a due checkpoint must wait for an optimizer step. Every method is local.
 
     Args:
         models: The script's models.
@@ -32,17 +34,20 @@ class Accumulation:
         self._has_updated = False
         self._waited_updates = 0
         self._sums: list[str] = []
-        """Checksums of some parameters at the last look."""
+        """Checksums of a sample of the parameters at the previous check."""
         self._stop_since_s: float | None = None
 
     @property
     def update_s(self) -> float:
-        """How long an accumulation takes; the shorter of two, since one may hold an evaluation."""
+        """The duration of one gradient accumulation, in seconds.
+
+        It is the shorter of the last two, since one of them may include an evaluation.
+        """
         return min(self._intervals_s)
 
     @property
     def is_endless(self) -> bool:
-        """Whether no update has left the loop without gradients since the save came due."""
+        """True if gradients were still pending after each of many optimizer steps in a row."""
         return self._waited_updates >= _MOST_UPDATES
 
     def note_update(self, step: int) -> None:
@@ -55,37 +60,40 @@ class Accumulation:
             self._updated_at_step, self._updated_at_s = step, now_s
 
     def is_under_way(self) -> bool:
-        """Return whether gradients wait for an update. Call it at each step while a save is due."""
+        """Return True if accumulated gradients await an optimizer step.
+
+        Call it at each step while a checkpoint is due.
+        """
         has_updated, self._has_updated = self._has_updated, False
-        before, self._sums = self._sums, []
+        previous, self._sums = self._sums, []
         if any(model.open for model in self._models):
             return True
         # All of them: in a GAN one model's backward pass leaves gradients in the other.
         if not self._models or not all([model.fresh for model in self._models]):
             return False
-        some = [parameter for model in self._models for parameter in sample_of(model.optimizer)]
-        self._sums = checksums(map(local_part, some))
-        changed = sum(old != new for old, new in zip(before, self._sums, strict=False))
-        if before and not has_updated and 2 * changed > len(before):
+        sample = [parameter for model in self._models for parameter in sample_of(model.optimizer)]
+        self._sums = checksums(map(local_part, sample))
+        changed = sum(old != new for old, new in zip(previous, self._sums, strict=False))
+        if previous and not has_updated and 2 * changed > len(previous):
             return False  # the loop updates the parameters by hand
-        self._waited_updates += has_updated and bool(before)
+        self._waited_updates += has_updated and bool(previous)
         return True
 
     def cannot_wait(self, reason: int, request: stop_request.StopRequest, save_s: float) -> bool:
-        """Return whether the save has to be made although gradients wait for an update.
+        """Return True if the checkpoint cannot wait for pending gradients any longer.
 
         Args:
-            reason: Why the script is to stop, or `stop.NONE`.
-            request: Knows the job's deadline.
-            save_s: The longest save so far.
+            reason: The stop code, or `stop_request.NONE`.
+            request: Provides the job's deadline.
+            save_s: Duration of the slowest checkpoint so far.
         """
         if reason and self._stop_since_s is None:
             self._stop_since_s = time.monotonic()
         waited_s = 0.0 if self._stop_since_s is None else time.monotonic() - self._stop_since_s
         is_late = reason and request.is_last_chance(save_s)
-        is_impatient = reason in PATIENCE_S and waited_s >= PATIENCE_S[reason]
-        return bool(is_late or is_impatient or self.is_endless)
+        timed_out = reason in PATIENCE_S and waited_s >= PATIENCE_S[reason]
+        return bool(is_late or timed_out or self.is_endless)
 
     def note_save(self) -> None:
-        """Record that the save has been made."""
+        """Reset the count of awaited optimizer steps once the checkpoint is taken."""
         self._sums, self._waited_updates = [], 0

@@ -1,7 +1,7 @@
-"""Where a script's loops over `sync.epochs` and `sync.steps` are: the way back for the next start.
+"""Checkpointed positions of a script's loops over `sync.epochs` and `sync.steps`.
 
-A continued script runs from its first line. It comes by the loops and passes that are done, which
-give it nothing, and goes on in the one that was under way.
+A resumed script runs from its first line. Loops and loader epochs that were already done yield
+nothing, and training continues in the one that was interrupted.
 """
 
 from __future__ import annotations
@@ -13,83 +13,83 @@ from hpctrain.state import State
 
 
 class Loops:
-    """The script's loops, numbered as they begin. Local.
+    """The iteration counters of a script's loops, numbered in the order they start. Local.
 
-    One inside another begins anew with each number of that one.
+    A nested loop restarts with each iteration of the outer one.
 
     Args:
-        loaders: Whose passes belong to the loops.
+        loaders: The tracked loaders that these loops iterate over.
     """
 
     def __init__(self, loaders: Collection[TrackedLoader]) -> None:
         self._loaders = loaders
         self._at: list[int] = []
-        """By loop: the number that it is at."""
+        """The current iteration index of each loop."""
         self._next = 0
-        """The loop that begins next."""
+        """The number of the loop that starts next."""
         self._last = -1
-        """The loop in which the script goes on, until it is there."""
+        """The number of the loop in which the script resumes; -1 once it has got there."""
         self.depth = 0
-        """How many loops are under way."""
+        """The current nesting depth of the loops."""
         self.done = 0
-        """Numbers that are done, but for those with a loop inside."""
+        """The number of finished iterations, not counting those that contain a nested loop."""
         self.idle = 0
-        """Epochs that have read none of the tracked loaders."""
+        """The number of epochs that read none of the tracked loaders."""
         self.was_idle = False
-        """Whether the last epoch was one of them."""
+        """True if the last epoch read none of the tracked loaders."""
         self.gives = False
-        """Whether the script had something to do since it was started."""
+        """True if any loop has yielded an iteration since this launch of the script."""
 
     @property
     def first(self) -> int:
-        """The number that the first loop is at."""
+        """The current iteration index of the script's first loop."""
         return self._at[0] if self._at else 0
 
     def count(self, end: int) -> Iterator[int]:
-        """The numbers below `end` that are still to be done."""
-        own = self._next
-        begins = self._at[own] if own < len(self._at) else 0
+        """Yield the iteration indices below `end` that are not done yet."""
+        loop = self._next
+        start = self._at[loop] if loop < len(self._at) else 0
         self.depth += 1
         try:
-            for number in range(begins, end):
-                self._reach(own, number)
+            for index in range(start, end):
+                self._reach(loop, index)
                 self.gives = True
                 try:
-                    yield number
+                    yield index
                 finally:
-                    self.done += self._next == own + 1
+                    self.done += self._next == loop + 1
         finally:
-            self._reach(own, max(begins, end))
+            self._reach(loop, max(start, end))
             self.depth -= 1
 
     def state(self) -> State:
-        """For a checkpoint."""
+        """Return the loop counters for a checkpoint."""
         state = State(counters={"numbers": " ".join(map(str, self._at)), "done": self.done})
         if self.idle:
             state.counters |= {"idle": self.idle, "was_idle": self.was_idle}
         return state
 
     def load_state(self, state: State) -> None:
-        """Go on there; the loaders have their states already."""
+        """Restore the loop counters from a checkpoint; the loaders must be restored first."""
         counters = state.counters
         self.idle, self.was_idle = int(counters.get("idle") or 0), bool(counters.get("was_idle"))
         if "numbers" in counters:
-            numbers = [int(text) for text in str(counters["numbers"]).split()]
+            indices = [int(text) for text in str(counters["numbers"]).split()]
             self.done = int(counters["done"] or 0)
-        else:  # of a folder that knows a single loop, and nothing of the passes in a number
+        else:  # older checkpoints: a single loop, and no count of loader epochs per iteration
             self.done = int(counters["position"] or 0)
-            numbers = [self.done] if self.done else []
+            indices = [self.done] if self.done else []
             for loader in self._loaders:
-                loader.done = 0 if numbers else loader.passes
-        self._at, self._last = numbers, len(numbers) - 1
+                loader.done = 0 if indices else loader.passes
+        self._at, self._last = indices, len(indices) - 1
         for loader in self._loaders:
-            loader.skip = loader.passes if numbers else loader.done
+            loader.skip = loader.passes if indices else loader.done
 
-    def _reach(self, loop: int, number: int) -> None:
-        """A loop is at this number."""
+    def _reach(self, loop: int, index: int) -> None:
+        """Record that a loop is at this index, and set how many epochs each loader skips."""
         self._next = loop + 1
-        if loop > self._last or self._at[loop] != number:
-            self._at[loop:], self._last = [number], -1
+        if loop > self._last or self._at[loop] != index:
+            self._at[loop:], self._last = [index], -1
             for loader in self._loaders:
                 loader.end_left_pass()
                 loader.done = loader.skip = 0

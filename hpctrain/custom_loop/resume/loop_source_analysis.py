@@ -1,7 +1,7 @@
-"""Finds loops over a tracked loader that a resume would change, by reading the script's source.
+"""Static analysis that warns about loader loops whose counter restarts after a resume.
 
-No hook can see `enumerate`, `zip`, `islice` or `cycle`: they are written in C and keep their count
-to themselves. A resumed pass yields only the remaining batches, so such a count would be wrong.
+No hook can observe `enumerate`, `zip`, `islice` or `cycle`: they are written in C and hide their
+count. A resumed epoch yields only the remaining batches, so such a count would be wrong.
 """
 
 from __future__ import annotations
@@ -38,10 +38,12 @@ _JUMPS = (ast.Break, ast.Continue, ast.Return)
 
 
 class LoopSource:
-    """Looks once at each line of the script that reads a loader. Every method is local.
+    """Checks each source line that reads a loader for loops that a resume would change.
+
+    Each line is checked once. Every method is local.
 
     Args:
-        warn: Takes a category and what to say about the loader.
+        warn: Takes a category and the text of a warning about the loader.
     """
 
     def __init__(self, warn: Callable[[str, str], None]) -> None:
@@ -68,18 +70,18 @@ class LoopSource:
                 )
 
     def check_next(self, frame: FrameType | None) -> None:
-        """Warn if the loop that asks for a batch, also through generators, counts from 0."""
+        """Warn if the loop that fetches a batch, also via generators, recounts from 0 on resume."""
         while frame is not None:
             tree = self._new_source("next", frame)
-            if tree is not None and (found := _restarting(tree, frame.f_lineno)):
-                self._warn("data", f"is read in {_place(frame)}, where {found}")
+            if tree is not None and (problem := _restarting(tree, frame.f_lineno)):
+                self._warn("data", f"is read in {_place(frame)}, where {problem}")
             code = frame.f_code
             if not (code.co_flags & inspect.CO_GENERATOR or code.co_name == "__next__"):
                 return
             frame = frame.f_back
 
     def _new_source(self, kind: str, frame: FrameType) -> ast.Module | None:
-        """Return the source at the first visit of a line, unless it is of an installed library."""
+        """Return the parsed source on the first visit of a line; None for library code."""
         key = kind, frame.f_code, frame.f_lineno
         if key in self._seen:
             return None
@@ -94,40 +96,44 @@ class LoopSource:
 
 
 def _restarting(tree: ast.Module, line: int) -> str | None:
-    """Describe the count that begins again in the innermost loop at this line, and its remedy."""
-    around = [
+    """Return a warning if the innermost loop at this line restarts its counter on resume."""
+    enclosing = [
         node
         for node in ast.walk(tree)
         if isinstance(node, (ast.For, ast.While, ast.FunctionDef))
         and node.lineno <= line <= (node.end_lineno or 0)
     ]
-    if not around or not isinstance(loop := around[-1], ast.For):
+    if not enclosing or not isinstance(loop := enclosing[-1], ast.For):
         return None
-    scope = next((node for node in reversed(around) if isinstance(node, ast.FunctionDef)), tree)
-    calls = [node for one in loop.body for node in ast.walk(one) if isinstance(node, ast.Call)]
-    parts = list(_parts(loop.target, loop.iter, scope, loop.lineno))
+    scope = next((node for node in reversed(enclosing) if isinstance(node, ast.FunctionDef)), tree)
+    calls = [
+        node
+        for statement in loop.body
+        for node in ast.walk(statement)
+        if isinstance(node, ast.Call)
+    ]
+    header = list(_parts(loop.target, loop.iter, scope, loop.lineno))
     if line > (loop.iter.end_lineno or 0):  # the body fetches the batch
         fetches = any(_called(call) == "next" and call.lineno == line for call in calls)
         updates = any(_called(call) == "step" for call in calls)
-        if fetches and updates and len(parts) == 1 and _is_fixed_range(parts[0][1]):
+        if fetches and updates and len(header) == 1 and _is_fixed_range(header[0][1]):
             return (
-                f"the loop over {ast.unparse(parts[0][1])} begins again after a resume while the "
+                f"the loop over {ast.unparse(header[0][1])} begins again after a resume while the "
                 "data continues. Loop over track.steps(n) instead"
             )
         return None
     if not any(_TRAINS.search(_called(call)) for call in calls):
         return None
-    found = (_describe(target, call, loop) for target, call in parts)
-    return next(filter(None, found), None)
+    return next(filter(None, (_describe(target, call, loop) for target, call in header)), None)
 
 
 def _describe(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
-    """Describe one call in the header of a loop over the loader, if its count matters."""
+    """Return a warning if this `enumerate`, `islice` or `range` call would break a resume."""
     name, text = _called(call), ast.unparse(call)
     if name == "enumerate" and isinstance(target, ast.Tuple):
-        start = [*call.args[1:], *(word.value for word in call.keywords)]
-        if all(isinstance(one, ast.Constant) for one in start) and _matters(target.elts[0], loop):
-            offset = "".join(f" + {ast.unparse(one)}" for one in start).removesuffix(" + 0")
+        start = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
+        if all(isinstance(arg, ast.Constant) for arg in start) and _matters(target.elts[0], loop):
+            offset = "".join(f" + {ast.unparse(arg)}" for arg in start).removesuffix(" + 0")
             return (
                 f"{text} counts from the start again after a resume inside an epoch, and the "
                 f"training depends on {ast.unparse(target.elts[0])}. Write "
@@ -138,8 +144,10 @@ def _describe(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | N
             f"{text} takes its full number of batches again after a resume inside an epoch. "
             f"Subtract {_loader_in(call)}.first_batch from that number"
         )
-    whole = text.startswith("range(len(") and target is not None and not _matters(target, loop)
-    if _is_fixed_range(call) and not whole:
+    is_harmless = (
+        text.startswith("range(len(") and target is not None and not _matters(target, loop)
+    )
+    if _is_fixed_range(call) and not is_harmless:
         return (
             f"{text} begins again after a resume while the data continues. Use track.steps(n) "
             "for the steps of the run, or range(loader.first_batch, n) for those of an epoch"
@@ -150,11 +158,10 @@ def _describe(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | N
 def _parts(
     target: ast.expr | None, source: ast.expr, scope: ast.AST, line: int
 ) -> Iterator[tuple[ast.expr | None, ast.Call]]:
-    """Yield the calls that make a loop's iterator, each with the target that takes its items."""
+    """Yield the calls that build a loop's iterator, each with the variable bound to its items."""
     if isinstance(source, ast.Name):
-        given = [one for one in _assignments(scope, source.id) if one.lineno < line]
-        if given:
-            last = max(given, key=lambda one: one.lineno)
+        if earlier := [value for value in _assignments(scope, source.id) if value.lineno < line]:
+            last = max(earlier, key=lambda value: value.lineno)
             yield from _parts(target, last, scope, last.lineno)
     elif isinstance(source, ast.Call) and source.args:
         name = _called(source)
@@ -162,10 +169,9 @@ def _parts(
         if name in ("enumerate", "islice", "range", "trange"):
             yield target, source
         if name == "zip":
-            for number, one in enumerate(source.args):
-                yield from _parts(
-                    targets[number] if number < len(targets) else None, one, scope, line
-                )
+            for index, arg in enumerate(source.args):
+                inner_target = targets[index] if index < len(targets) else None
+                yield from _parts(inner_target, arg, scope, line)
         elif name == "enumerate":
             yield from _parts(targets[-1] if targets else None, source.args[0], scope, line)
         elif name not in ("range", "trange", "steps", "epochs"):  # a wrapper such as tqdm
@@ -173,7 +179,7 @@ def _parts(
 
 
 def _assignments(scope: ast.AST, name: str) -> Iterator[ast.expr]:
-    """Yield the values that `=` and `with` give to a name."""
+    """Yield the expressions that `=` and `with` statements assign to a variable."""
     for node in ast.walk(scope):
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == name:
             yield node.value
@@ -182,30 +188,27 @@ def _assignments(scope: ast.AST, name: str) -> Iterator[ast.expr]:
 
 
 def _matters(counter: ast.expr, loop: ast.For) -> bool:
-    """Whether the counter, or a value computed from it, does more than print and log."""
+    """Return True if a loop counter, or a value derived from it, is used beyond logging."""
     names = {node.id for node in ast.walk(counter) if isinstance(node, ast.Name)}
     return _affects(loop.body, names, guarded=False)
 
 
 def _affects(body: list[ast.stmt], names: set[str], *, guarded: bool) -> bool:
-    """Whether statements change the training by these names; adds the names derived from them.
+    """Return True if these statements use the loop counter to change the training.
 
     Args:
         body: The statements.
-        names: The variables that depend on the counter.
-        guarded: Whether the counter decides if the statements run.
+        names: The variables that depend on the counter; derived variables are added in place.
+        guarded: True if the counter decides whether the statements run.
     """
     for statement in body:
-        own = [
-            part
-            for part in ast.iter_child_nodes(statement)
-            if isinstance(part, (ast.expr, ast.withitem))
-        ]
-        depends = any(_reads(part, names) for part in own)
-        if any(_acts(part, names, guarded=guarded) for part in own):
+        children = list(ast.iter_child_nodes(statement))
+        expressions = [child for child in children if isinstance(child, (ast.expr, ast.withitem))]
+        depends = any(_reads(part, names) for part in expressions)
+        if any(_acts(part, names, guarded=guarded) for part in expressions):
             return True
-        inner = [one for one in ast.iter_child_nodes(statement) if isinstance(one, ast.stmt)]
-        if depends and any(isinstance(one, _JUMPS) for one in inner):
+        inner = [child for child in children if isinstance(child, ast.stmt)]
+        if depends and any(isinstance(child, _JUMPS) for child in inner):
             return True
         if isinstance(statement, (ast.Assign, ast.AugAssign, ast.AnnAssign)):
             targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
@@ -224,7 +227,10 @@ def _affects(body: list[ast.stmt], names: set[str], *, guarded: bool) -> bool:
 
 
 def _acts(node: ast.AST, names: set[str], *, guarded: bool) -> bool:
-    """Whether an expression calls more than a report with the counter, or trains because of it."""
+    """Return True if an expression passes the counter to a non-logging call, or trains on it.
+
+    The second case is a call such as `optimizer.step()` under a condition on the counter.
+    """
     if isinstance(node, ast.IfExp):
         guarded = guarded or _reads(node.test, names)
     if isinstance(node, ast.Call):
@@ -242,6 +248,7 @@ def _acts(node: ast.AST, names: set[str], *, guarded: bool) -> bool:
 
 
 def _reads(node: ast.AST, names: set[str]) -> bool:
+    """Return True if the syntax tree reads any of these variables."""
     return any(
         isinstance(part, (ast.Name, ast.Attribute, ast.Subscript))
         and isinstance(part.ctx, ast.Load)
@@ -251,7 +258,7 @@ def _reads(node: ast.AST, names: set[str]) -> bool:
 
 
 def _is_fixed_range(call: ast.Call) -> bool:
-    """Whether it is a `range` whose start cannot come from a checkpoint."""
+    """Return True if the call is a `range` whose start cannot come from a checkpoint."""
     if _called(call) not in ("range", "trange") or "first_batch" in ast.unparse(call):
         return False
     return len(call.args) == 1 or isinstance(call.args[0], ast.Constant)
@@ -272,7 +279,7 @@ def _loader_in(call: ast.Call) -> str:
 
 
 def _value(node: ast.expr, frame: FrameType, default: object) -> object:
-    """Return the value of a variable or of its attribute; `default` for other expressions."""
+    """Look up a variable or attribute expression in a frame; else return `default`."""
     if isinstance(node, ast.Name):
         return frame.f_locals.get(node.id, frame.f_globals.get(node.id))
     if isinstance(node, ast.Attribute):

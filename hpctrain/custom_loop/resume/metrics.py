@@ -1,10 +1,11 @@
-"""Metrics of a custom training loop: `track.record(loss=loss, f1=f1)`.
+"""Aggregation and logging of a custom loop's metrics: `track.record(loss=loss, f1=f1)`.
 
-Each rank adds up its values per step, on a GPU without synchronizing. After a window of a few steps
-one small non-blocking all-reduce adds the windows of all ranks, and rank 0 writes the lines.
+Each rank sums its values per step, on a GPU without a host sync. After a window of a few steps, one
+small non-blocking all-reduce adds the windows of all ranks, and rank 0 writes the rows of
+metrics.jsonl.
 
-A value that is recorded at every step is averaged over the steps since the previous line. Any other
-value, such as a validation accuracy, gets a line at its own step. No line spans two epochs.
+A value that is recorded at every step is averaged over the steps since the previous row. Any other
+value, such as a validation accuracy, gets a row at its own step. No row spans two epochs.
 """
 
 from __future__ import annotations
@@ -27,17 +28,17 @@ from hpctrain.transport.communicator import Communicator, Handle
 from hpctrain.transport.pinned_memory import HostCopy
 
 _COLUMNS = ("loss", "accuracy")
-"""Names that have a field of their own in a line; the others stand under `metrics`."""
+"""Metrics with a top-level field in a metrics row; all others are nested under `metrics`."""
 _GPU_LAG_STEPS = 2
 """A window's values are read so many steps after it closes, when the GPU has computed them."""
 
 Sums = dict[str, tuple[Any, float]]
-"""By name: the sum of values times weights (a float, or a tensor on a GPU), and of the weights."""
+"""Maps a metric's name to (weighted sum, total weight); the sum is a float or a GPU tensor."""
 
 
 @dataclass
 class _Row:
-    """One step of a window."""
+    """The metric sums, learning rate and training progress of one step in a logging window."""
 
     reached: Stand
     lr: float | None
@@ -47,15 +48,16 @@ class _Row:
 
 @dataclass
 class _Window:
-    """Consecutive steps whose values are reduced together."""
+    """Consecutive steps whose metrics are all-reduced in one message."""
 
     rows: dict[int, _Row]
-    """By the number of steps since the previous window; row 0 has late values of its last step."""
+    """Per-step metrics by offset from the previous window; row 0 has late values of its last step.
+    """
     fields: dict[str, Any]
-    """Timing and batch size, which all lines of the window share."""
+    """Timing and batch size, shared by all metrics rows of the window."""
     n_steps: int
     bytes_sent: list[float]
-    """Inside nodes and between nodes."""
+    """Bytes sent during the window: intra-node and inter-node."""
     gpu_totals: HostCopy | None = None
     """The totals that are tensors, in the order of the rows."""
     lag_steps: int = 0
@@ -64,52 +66,52 @@ class _Window:
 
 
 class MetricLogger:
-    """Reduces recorded values over the ranks and writes the step lines. Collective to create.
+    """Averages recorded metrics over the ranks and logs them. Collective to create.
 
     Args:
-        comm: The ranks.
-        journal: Takes the lines, on rank 0.
-        every: Steps in a window.
-        more_fields: Returns further fields of a line, such as the exchange's statistics.
-        reached: How far the loop is when it begins.
-        in_step: Whether the ranks wait for each other at every step anyway.
-        on_gpu: Whether the model is on a GPU; equal on all ranks.
+        comm: The communicator of the training ranks.
+        logger: Writes the rows, on rank 0.
+        every: Number of steps in a logging window.
+        extra_fields: Returns further fields of a row, such as gradient exchange statistics.
+        progress: The training progress at the start of the loop.
+        synchronous: True if the ranks wait for each other at every step anyway.
+        on_gpu: True if the model is on a GPU; must be equal on all ranks.
     """
 
     def __init__(
         self,
         comm: Communicator,
-        journal: Journal,
+        logger: Journal,
         every: int,
-        more_fields: Callable[[], Mapping[str, Any]],
-        reached: Reached,
+        extra_fields: Callable[[], Mapping[str, Any]],
+        progress: Reached,
         *,
         in_step: bool,
         on_gpu: bool,
     ) -> None:
-        self._comm, self._journal, self._more_fields = comm.duplicate(), journal, more_fields
+        self._comm, self._journal, self._more_fields = comm.duplicate(), logger, extra_fields
         self._every, self._in_step, self._on_gpu = every, in_step, on_gpu
         self._due = Every(every)
-        self._due.due(reached.step)
+        self._due.due(progress.step)
         self._names = list(_COLUMNS)
-        """The names that all ranks know."""
+        """The metric names that all ranks know, in the order of the all-reduce message."""
         self._own_names, self._all_names = MetricNames(), MetricNames()
-        """Apply the limits to the names of this rank, and to those of all ranks together."""
+        """Enforce the limits on metric names: for this rank, and for all ranks together."""
         self._exceeded_limits: set[str] = set()
         self._pending: Sums = {}
-        """Recorded since the last call of `step`."""
+        """Values recorded since the end of the previous step."""
         self._rows: dict[int, _Row] = {}
         self._epoch: object = None
         self._closed: _Window | None = None
         self._reducing: tuple[_Window, np.ndarray, Handle] | None = None
         self._last_line: tuple[int, dict[str, float]] = -1, {}
-        self._first_step = reached.step + 1
-        self._start = reached.step, reached.samples, time.monotonic()
-        self._samples, self._batch = reached.samples, 0
+        self._first_step = progress.step + 1
+        self._start = progress.step, progress.samples, time.monotonic()
+        self._samples, self._batch = progress.samples, 0
         self._bytes = self._bytes_sent()
 
     def add(self, values: Mapping[str, Any], samples: float) -> None:
-        """Add values to the present step, as `Door.record` takes them. Local; no GPU sync."""
+        """Add metric values, weighted by `samples`, to the current step. Local; no GPU sync."""
         sums: Sums = {}
         for name, value in values.items():
             if isinstance(value, Tensor) and value.numel() == 1:
@@ -129,21 +131,21 @@ class MetricLogger:
         """Forget the values that were added since the last step. Local."""
         self._pending = {}
 
-    def step(self, reached: Reached, lr: float | None, epoch: object, *, complete: bool) -> None:
-        """Assign the pending values to a step, and advance the reductions. Collective.
+    def step(self, progress: Reached, lr: float | None, epoch: object, *, complete: bool) -> None:
+        """Assign the pending metrics to a step, and advance their all-reduces. Collective.
 
         Args:
-            reached: The step that has just ended.
+            progress: The step that has just ended.
             lr: Its learning rate.
             epoch: Any value that changes when a new epoch begins.
             complete: False if more values may follow for this step, as after an epoch's last batch.
         """
-        self._assign(reached, lr).ends_epoch |= epoch != self._epoch
+        self._assign(progress, lr).ends_epoch |= epoch != self._epoch
         self._epoch = epoch
-        is_first = reached.step == self._first_step > self._start[0]
-        if complete and (self._due.due(reached.step) or is_first):
+        is_first = progress.step == self._first_step > self._start[0]
+        if complete and (self._due.due(progress.step) or is_first):
             self._start_reduction()
-            self._closed = self._close_window(reached)
+            self._closed = self._close_window(progress)
         elif self._in_step:
             self._finish_reduction()  # all ranks have started it, so this does not wait long
         elif self._reducing and self._comm.rank == 0:
@@ -155,35 +157,37 @@ class MetricLogger:
             if self._closed.lag_steps < 0:
                 self._start_reduction()
 
-    def flush(self, reached: Reached, lr: float | None) -> None:
-        """Write everything that was recorded up to here. Collective."""
-        self._assign(reached, lr)
+    def flush(self, progress: Reached, lr: float | None) -> None:
+        """All-reduce and write all metrics recorded so far. Collective."""
+        self._assign(progress, lr)
         self._start_reduction()
-        has_news = reached.step > self._start[0] or any(row.sums for row in self._rows.values())
-        if any(self._comm.allgather_json(has_news or self._own_names.has_warnings)):
-            self._closed = self._close_window(reached)
+        has_data = progress.step > self._start[0] or any(row.sums for row in self._rows.values())
+        if any(self._comm.allgather_json(has_data or self._own_names.has_warnings)):
+            self._closed = self._close_window(progress)
             self._start_reduction()
         self._finish_reduction()
 
-    def _assign(self, reached: Reached, lr: float | None) -> _Row:
+    def _assign(self, progress: Reached, lr: float | None) -> _Row:
+        """Move the pending metric values into the row of the given step, and return that row."""
         # The last batch of an epoch is smaller, so a line has the largest batch of its window.
-        self._batch = max(self._batch, reached.samples - self._samples)
-        self._samples = reached.samples
-        stand = Stand(reached.step, reached.samples, reached.epoch)
-        index = min(reached.step - self._start[0], self._every)
-        row = self._rows.setdefault(index, _Row(stand, lr))
-        row.reached, row.lr = stand, lr
+        self._batch = max(self._batch, progress.samples - self._samples)
+        self._samples = progress.samples
+        snapshot = Stand(progress.step, progress.samples, progress.epoch)
+        index = min(progress.step - self._start[0], self._every)
+        row = self._rows.setdefault(index, _Row(snapshot, lr))
+        row.reached, row.lr = snapshot, lr
         _accumulate(row.sums, self._pending)
         self._pending = {}
         return row
 
-    def _close_window(self, reached: Reached) -> _Window:
-        step, samples, now_s = reached.step, reached.samples, time.monotonic()
-        n_steps, passed_s = max(step - self._start[0], 1), now_s - self._start[2]
+    def _close_window(self, progress: Reached) -> _Window:
+        """End the logging window: compute its throughput and start copying GPU sums to the host."""
+        step, samples, now_s = progress.step, progress.samples, time.monotonic()
+        n_steps, elapsed_s = max(step - self._start[0], 1), now_s - self._start[2]
         n_samples = samples - self._start[1]
         fields = {
-            "step_s": passed_s / n_steps,
-            "samples_per_s": n_samples / passed_s if n_samples else None,
+            "step_s": elapsed_s / n_steps,
+            "samples_per_s": n_samples / elapsed_s if n_samples else None,
             "batch_global": self._batch or None,
             "bytes_source": self._comm.ledger.source,
             **self._more_fields(),
@@ -198,7 +202,7 @@ class MetricLogger:
         return window
 
     def _start_reduction(self) -> None:
-        """Start the all-reduce of the closed window, if there is one. Collective.
+        """Start the all-reduce of the last closed logging window, if any. Collective.
 
         The message has shape (2 + (every + 1) * names, 2): whether a rank has new or refused names,
         the bytes sent, and the total and weight of each name in each row.
@@ -224,7 +228,7 @@ class MetricLogger:
         self._reducing = window, message, self._comm.iallreduce(message)
 
     def _finish_reduction(self) -> None:
-        """Wait for the all-reduce under way, if any, and write its lines. Collective."""
+        """Wait for the metrics all-reduce in flight, if any, and write its rows. Collective."""
         if self._reducing is None:
             return
         (window, message, handle), self._reducing = self._reducing, None
@@ -235,9 +239,9 @@ class MetricLogger:
         self._names = sorted({*self._names, *(name for _, sums in new for name in sums)})
 
     def _gather_new_names(self, window: _Window) -> list[tuple[int, Sums]]:
-        """Return all ranks' sums under new names, by row, and warn of refused names. Collective."""
-        own = [(index, row.sums) for index, row in window.rows.items() if row.sums]
-        gathered = self._comm.allgather_json([own, self._own_names.take_warnings()])
+        """All-gather the metrics whose names are new, and warn of rejected names. Collective."""
+        local = [(index, row.sums) for index, row in window.rows.items() if row.sums]
+        gathered = self._comm.allgather_json([local, self._own_names.take_warnings()])
         admit = self._all_names.admit
         new = [
             (index, {name: pair for name, pair in sums.items() if admit(name) is not None})
@@ -251,7 +255,7 @@ class MetricLogger:
         return new
 
     def _write(self, window: _Window, message: np.ndarray, new: list[tuple[int, Sums]]) -> None:
-        """Write the lines of a reduced window, unless they are written. Local, on rank 0."""
+        """Write the metrics rows of an all-reduced window, at most once. Local, on rank 0."""
         if window.is_written:
             return
         window.is_written = True
@@ -262,17 +266,17 @@ class MetricLogger:
         for index, sums in [*enumerate(known), *new]:
             weighted = {name: pair for name, pair in sums.items() if pair[1]}
             _accumulate(reduced.get(index, reduced[last]), weighted)
-        of_steps = [set(sums) for index, sums in reduced.items() if index]
-        at_every_step = set.intersection(*of_steps) if of_steps else set()
+        names_by_step = [set(sums) for index, sums in reduced.items() if index]
+        at_every_step = set.intersection(*names_by_step) if names_by_step else set()
         intra, inter = (round(count / window.n_steps) for count in message[1])
         fields = {"bytes_sent_intra": intra, "bytes_sent_inter": inter} | window.fields
-        since_line: Sums = {}
+        since_row: Sums = {}
         for index, row in rows.items():
-            _accumulate(since_line, reduced[index])
-            is_boundary = row.ends_epoch or not index or bool(since_line.keys() - at_every_step)
-            if (is_boundary and since_line) or index == last > 0:
-                self._write_line(row, since_line, fields)
-                since_line = {}
+            _accumulate(since_row, reduced[index])
+            is_boundary = row.ends_epoch or not index or bool(since_row.keys() - at_every_step)
+            if (is_boundary and since_row) or index == last > 0:
+                self._write_line(row, since_row, fields)
+                since_row = {}
 
     def _write_line(self, row: _Row, sums: Sums, fields: Mapping[str, Any]) -> None:
         means = {name: total / weight for name, (total, weight) in sums.items()}
@@ -288,7 +292,7 @@ class MetricLogger:
         return np.array([ledger.bytes_sent_intra, ledger.bytes_sent_inter], np.float64)
 
 
-def _accumulate(sums: Sums, more: Sums) -> None:
-    for name, (total, weight) in more.items():
+def _accumulate(sums: Sums, addends: Sums) -> None:
+    for name, (total, weight) in addends.items():
         before, weights = sums.get(name, (None, 0.0))
         sums[name] = total if before is None else before + total, weight + weights

@@ -1,4 +1,4 @@
-"""An optimizer as a part of a checkpoint, with what its own `state_dict()` leaves out."""
+"""Checkpoint an optimizer, including the state that its own `state_dict()` omits."""
 
 from __future__ import annotations
 
@@ -20,58 +20,63 @@ _ADDED = "added_groups"
 
 
 class KeptOptimizer(Kept):
-    """One optimizer, or the list of a model's optimizers. Every method is local.
+    """Saves and restores an optimizer, or a model's list of optimizers. Every method is local.
 
-    Beside `state_dict()` it saves the parameters that belong to no saved module, such as a learned
-    temperature, and the names of the parameters in groups that the loop has added.
+    In addition to `state_dict()` it saves the parameters that belong to no saved module, such as a
+    learned temperature, and the names of the parameters in groups that the loop has added.
 
     Args:
-        name, kept, spread, gpu: As for `Kept`.
-        named: Returns the parameters of all saved modules by name.
+        name, obj, sharded, gpu: See `Kept`.
+        named_parameters: Returns the parameters of all saved modules by name.
     """
 
     def __init__(
         self,
         name: str,
-        kept: Any,
-        spread: Sequence[nn.Parameter],
+        obj: Any,
+        sharded: Sequence[nn.Parameter],
         gpu: torch.device | None,
-        named: Callable[[], Mapping[str, Tensor]],
+        named_parameters: Callable[[], Mapping[str, Tensor]],
     ) -> None:
-        super().__init__(name, kept, spread, gpu)
-        self._named = named
-        self.members = each(kept)
-        self._first_groups = [len(one.param_groups) for one in self.members]
+        super().__init__(name, obj, sharded, gpu)
+        self._named = named_parameters
+        self.members = each(obj)
+        self._first_groups = [len(optimizer.param_groups) for optimizer in self.members]
 
     def state_dict(self) -> Any:
-        states = [_local_state(one) for one in self.members]
+        states = [_local_state(optimizer) for optimizer in self.members]
         is_list = isinstance(self.kept, Together)
         return {str(index): state for index, state in enumerate(states)} if is_list else states[0]
 
     def load_state_dict(self, state: Any) -> None:
-        for index, one in enumerate(self.members):
-            _load_local_state(one, state[str(index)] if isinstance(self.kept, Together) else state)
+        for index, optimizer in enumerate(self.members):
+            _load_local_state(
+                optimizer, state[str(index)] if isinstance(self.kept, Together) else state
+            )
 
     def state(self) -> State:
+        """Return the optimizer's state, its standalone parameters and added parameter groups."""
         state = super().state()
         names = {id(parameter): name for name, parameter in self._named().items()}
-        if loose := self._loose(names):
-            state.tensors |= {f"param.{index}": Placed(p.detach()) for index, p in loose.items()}
-            state.counters[EXTRA] = len(loose)
+        if standalone := self._loose(names):
+            state.tensors |= {
+                f"param.{index}": Placed(p.detach()) for index, p in standalone.items()
+            }
+            state.counters[EXTRA] = len(standalone)
         added = [
             {
                 index: [names.get(id(parameter)) for parameter in group["params"]]
-                for index, group in enumerate(one.param_groups)
+                for index, group in enumerate(optimizer.param_groups)
                 if index >= first
             }
-            for one, first in zip(self.members, self._first_groups, strict=True)
+            for optimizer, first in zip(self.members, self._first_groups, strict=True)
         ]
         if any(added):
             state.counters[_ADDED] = json.dumps(added)
         return state
 
     def lacks_groups(self, state: State) -> bool:
-        """Return whether the loop had added parameter groups that the optimizer lacks now."""
+        """Return True if the checkpoint has parameter groups that the optimizer lacks now."""
         return bool(self._missing_groups(state))
 
     def load_state(self, state: State) -> None:
@@ -84,16 +89,19 @@ class KeptOptimizer(Kept):
         for optimizer, names in self._missing_groups(state):
             optimizer.add_param_group({"params": [named[name] for name in names]})
         needed = [
-            [getattr(one, "defaults", {}).keys() & group.keys() for group in one.param_groups]
-            for one in self.members
+            [
+                getattr(optimizer, "defaults", {}).keys() & group.keys()
+                for group in optimizer.param_groups
+            ]
+            for optimizer in self.members
         ]
         super().load_state(state)
         self._overwrites = True
         for optimizer, settings in zip(self.members, needed, strict=True):
             for group, keys in zip(optimizer.param_groups, settings, strict=True):
-                if lacks := sorted(keys - group.keys()):
+                if missing := sorted(keys - group.keys()):
                     raise ConfigError(
-                        f"the stored state lacks {', '.join(lacks)}, so it is not that of "
+                        f"the stored state lacks {', '.join(missing)}, so it is not that of "
                         f"{type(optimizer).__name__}"
                     )
         for index, parameter in self._loose({id(p): n for n, p in named.items()}).items():
@@ -101,22 +109,28 @@ class KeptOptimizer(Kept):
                 parameter.detach().copy_(stored.tensor)
 
     def _missing_groups(self, state: State) -> list[tuple[Any, list[str]]]:
+        """Return (optimizer, parameter names) for each saved group that does not exist yet."""
         added = json.loads(str(state.counters.get(_ADDED, "[]")))
         return [
-            (one, names)
-            for one, groups in zip(self.members, added, strict=False)
+            (optimizer, names)
+            for optimizer, groups in zip(self.members, added, strict=False)
             for index, names in groups.items()
-            if int(index) >= len(one.param_groups)
+            if int(index) >= len(optimizer.param_groups)
         ]
 
     def _loose(self, saved: Mapping[int, str]) -> dict[int, Tensor]:
         """Return the parameters that no saved module holds, by their index in the optimizer."""
-        held = [p for one in self.members for group in one.param_groups for p in group["params"]]
-        return {i: p for i, p in enumerate(held) if id(p) not in saved and not is_spread(p)}
+        params = [
+            p
+            for optimizer in self.members
+            for group in optimizer.param_groups
+            for p in group["params"]
+        ]
+        return {i: p for i, p in enumerate(params) if id(p) not in saved and not is_spread(p)}
 
 
 class OptimizerWrapper:
-    """What a wrapper's `state_dict()` holds beyond that of the optimizer inside it. Local."""
+    """Saves the state that an optimizer wrapper adds to its inner optimizer's. Local."""
 
     def __init__(self, wrapper: Any, inner: torch.optim.Optimizer) -> None:
         self._wrapper, self._inner = wrapper, inner
@@ -127,16 +141,17 @@ class OptimizerWrapper:
         return {key: value for key, value in self._wrapper.state_dict().items() if key not in inner}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore them through the wrapper's `load_state_dict()`."""
+        """Restore the wrapper's own entries through its `load_state_dict()`."""
         self._wrapper.load_state_dict(self._wrapper.state_dict() | state)
 
 
 def _is_zero(optimizer: Any) -> bool:
-    """`ZeroRedundancyOptimizer.state_dict()` needs a gather; each rank saves its own share."""
+    """Return True for a `ZeroRedundancyOptimizer`, of which each rank saves its own shard."""
     return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
 
 
 def _local_state(optimizer: Any) -> Any:
+    """Return the optimizer's `state_dict()`; for ZeRO only this rank's shard, without a gather."""
     if not _is_zero(optimizer):
         return optimizer.state_dict()
     groups = [{k: v for k, v in g.items() if k != "params"} for g in optimizer.param_groups]
@@ -144,9 +159,13 @@ def _local_state(optimizer: Any) -> Any:
 
 
 def _load_local_state(optimizer: Any, state: Any) -> None:
+    """Load an optimizer's state, or this rank's ZeRO shard, after checking its group sizes."""
     groups = state.get("param_groups") if isinstance(state, dict) else None
     if groups and all("params" in group for group in groups):
-        before, now = ([len(g["params"]) for g in one] for one in (groups, optimizer.param_groups))
+        before, now = (
+            [len(g["params"]) for g in group_list]
+            for group_list in (groups, optimizer.param_groups)
+        )
         if before != now:
             raise ConfigError(f"its groups had {before} parameters, and have {now}")
     if _is_zero(optimizer):
@@ -160,7 +179,7 @@ def _load_local_state(optimizer: Any, state: Any) -> None:
 
 
 def _undo_casts(optimizer: torch.optim.Optimizer, state: Any) -> None:
-    """Put back what torch has cast to the parameters' dtype, such as float32 master weights."""
+    """Undo torch's cast of loaded state to the parameter dtype, as of float32 master weights."""
     if not (isinstance(state, dict) and {"state", "param_groups"} <= state.keys()):
         return
     indices = [index for group in state["param_groups"] for index in group["params"]]

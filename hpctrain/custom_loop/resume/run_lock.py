@@ -1,4 +1,4 @@
-"""The run folder of a training in a script, claimed before anything of the training is made."""
+"""Select and lock the run directory of a custom training loop before training starts."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from hpctrain.runs.run_names import name_for
 from hpctrain.transport.communicator import Communicator
 
 _TAKEN: WeakKeyDictionary[Communicator, set[str | None]] = WeakKeyDictionary()
-"""Folders that this process has given to trainings on these ranks; None: one that has no name."""
+"""Run directories that this process has used, per communicator; None stands for the default one."""
 
 
 class Claim:
-    """Collective to make.
+    """Selects a script's run directory and locks it against other jobs. Collective to create.
 
     Args:
-        comm: The ranks.
-        out: As `hpctrain.track` takes it.
+        comm: The communicator of the training ranks.
+        out: The run directory; see `hpctrain.track`.
 
     Attributes:
-        script: Its name.
-        run: The folder, and the checkpoint from which the training continues.
-        held: Ends the claim.
+        script_name: The script's file name, without its suffix.
+        run: The run directory, and the checkpoint from which training resumes.
+        exit_stack: Releases the lock when closed.
 
     Raises:
-        UsageError: another job has the folder, or an earlier training of this script.
+        UsageError: Another job, or an earlier training of this script, uses the directory.
     """
 
     def __init__(self, comm: Communicator, out: str | os.PathLike[str] | None) -> None:
-        # Who starts the script knows better: job scripts look at the folder that they name.
-        named = os.environ.get(OUT) or (None if out is None else os.fspath(out))
-        taken_before = _TAKEN.setdefault(comm, set())
-        by_hand = not hasattr(sys.modules["__main__"], "__file__")  # a cell may be run again
-        if taken_before and (named is None or named in taken_before) and not by_hand:
+        # The launcher's choice wins over `out`: job scripts watch the directory that they name.
+        requested = os.environ.get(OUT) or (None if out is None else os.fspath(out))
+        used = _TAKEN.setdefault(comm, set())
+        interactive = not hasattr(sys.modules["__main__"], "__file__")  # a cell may be run again
+        if used and (requested is None or requested in used) and not interactive:
             raise UsageError(
                 "this script trains several times, and a run folder holds one training. Start the "
                 "script once for each; or start it without hpctrain run or submit, and name a "
@@ -49,23 +49,23 @@ class Claim:
             )
         self.script = Path(sys.argv[0]).stem or "python"
         self.held = ExitStack()
-        start = start_folder(interactive=by_hand)
+        start = start_folder(interactive=interactive)
         name = name_for(self.script, start / RUNS)
-        folder = None if named is None else start / os.path.expanduser(named)
-        if comm.rank == 0:  # the others learn the folder from it
+        folder = None if requested is None else start / os.path.expanduser(requested)
+        if comm.rank == 0:  # it broadcasts the directory to the other ranks
             folder = _begun_elsewhere(name, folder, start) or folder
         self.run = self.held.enter_context(
             claimed(
                 name, folder and shortest_path(folder), "auto", comm, shortest_path(start / RUNS)
             )
         )
-        taken_before.add(named)
+        used.add(requested)
 
 
 def _begun_elsewhere(name: str, folder: Path | None, start: Path) -> Path | None:
-    """Return the run if it lies below the present working directory instead of `start`. Local.
+    """Return an existing run below the current working directory rather than `start`. Local.
 
-    Release 0.2.0 began runs there if the script had changed its working directory.
+    Release 0.2.0 created runs there if the script had changed its working directory.
     """
     if folder is None:
         return None if newest_unfinished(name, start / RUNS) else newest_unfinished(name, RUNS)

@@ -1,4 +1,4 @@
-"""All that a checkpoint holds of a script's models and of the objects that it gave to `track`."""
+"""Collect and restore the checkpoint state of a script's models and tracked objects."""
 
 from __future__ import annotations
 
@@ -33,18 +33,20 @@ from hpctrain.state import State, plain_name
 from hpctrain.transport.communicator import Communicator
 
 _RESERVED = frozenset({"random", "loop"})
-"""Parts of every checkpoint, beside the objects of the script."""
+"""Names of the components that every checkpoint has in addition to the script's objects."""
 
 
 class ScriptState:
-    """Turns models and objects into parts of a checkpoint, and back. Collective to create.
+    """Converts a script's models and tracked objects to checkpoint components, and back.
+
+    Collective to create.
 
     Args:
-        comm: The ranks.
-        models: The models of the script's doors.
-        objects: What else the script gave, by name.
-        random: The loop's random generators.
-        warnings: Takes what cannot be saved or restored.
+        comm: The communicator of the training ranks.
+        models: The models of the script's loop handles.
+        objects: The other objects given to `track`, by name.
+        rng: The loop's RNG state.
+        warnings: Receives warnings about state that cannot be saved or restored.
 
     Raises:
         UsageError: An object has no state that hpctrain could save, its name is reserved, or
@@ -56,38 +58,40 @@ class ScriptState:
         comm: Communicator,
         models: Sequence[Model | AttachedModel],
         objects: Mapping[str, Any],
-        random: LoopRandomState,
+        rng: LoopRandomState,
         warnings: ResumeWarnings,
     ) -> None:
-        if taken := sorted(_RESERVED & objects.keys()):
-            raise UsageError(f"sync.track({taken[0]}=...): hpctrain's own; take another name")
+        if reserved := sorted(_RESERVED & objects.keys()):
+            raise UsageError(
+                f"sync.track({reserved[0]}=...): hpctrain reserves this name; choose another"
+            )
         _require_same_names(comm, sorted(objects))
         self.models, self._size, self._warnings = models, comm.size, warnings
         self.replicas = next((model.replicas for model in models if model.replicas), None)
-        self.optimizers = [one for model in models for one in each(model.optimizer)]
+        self.optimizers = [opt for model in models for opt in each(model.optimizer)]
         self.wrappers = [m.ddp for m in models if isinstance(m, Model) and m.ddp is not None]
         self.modules = {f"model.{number}": model.given for number, model in enumerate(models)}
-        known = {id(one) for one in (*self.optimizers, *map(unwrapped, self.modules.values()))}
-        self.given = {n: one for n, one in objects.items() if id(unwrapped(one)) not in known}
-        """The script's other objects, as it gave them."""
-        self.modules |= {n: one for n, one in self.given.items() if isinstance(one, nn.Module)}
+        known = {id(obj) for obj in (*self.optimizers, *map(unwrapped, self.modules.values()))}
+        self.given = {n: obj for n, obj in objects.items() if id(unwrapped(obj)) not in known}
+        """The objects given to `track`, other than the handles' models and optimizers."""
+        self.modules |= {n: obj for n, obj in self.given.items() if isinstance(obj, nn.Module)}
         for module in self.modules.values():
             reshard(module)
         parameters = self.named_parameters().values()
-        spread: list[Any] = [p for p in parameters if is_spread(p)]
-        self._party = _party_of(comm, spread[0]) if spread else None
-        random.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
-        saved = {name: self._savable(name, one, comm, random) for name, one in self.given.items()}
+        sharded: list[Any] = [p for p in parameters if is_spread(p)]
+        self._party = _party_of(comm, sharded[0]) if sharded else None
+        rng.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
+        saved = {name: self._savable(name, obj, comm, rng) for name, obj in self.given.items()}
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
-        self.loaders = {name: one for name, one in saved.items() if isinstance(one, TrackedLoader)}
-        self.kept = {name: self._kept(name, one, spread) for name, one in saved.items()}
+        self.loaders = {name: obj for name, obj in saved.items() if isinstance(obj, TrackedLoader)}
+        self.kept = {name: self._kept(name, obj, sharded) for name, obj in saved.items()}
 
-    def _savable(self, name: str, value: Any, comm: Communicator, random: LoopRandomState) -> Any:
+    def _savable(self, name: str, value: Any, comm: Communicator, rng: LoopRandomState) -> Any:
         """Return the object, or an adapter that gives it a `state_dict()`."""
         if isinstance(value, dict):
             return Entries(value)
         if isinstance(value, DataLoader):
-            return GivenLoader(name, value, comm, random)
+            return GivenLoader(name, value, comm, rng)
         if hasattr(value, "load_state_dict"):
             return value
         is_mutable = (
@@ -100,17 +104,20 @@ class ScriptState:
             "your own into a dictionary, and a loader into a DataLoader of torch"
         )
 
-    def _kept(self, name: str, value: Any, spread: Sequence[nn.Parameter]) -> Kept:
+    def _kept(self, name: str, value: Any, sharded: Sequence[nn.Parameter]) -> Kept:
+        """Return the checkpoint adapter for an optimizer, a module or any other stateful object."""
         if hasattr(value, "param_groups"):
-            return KeptOptimizer(name, value, spread, self.gpu, self.named_parameters)
-        return (KeptModule if isinstance(value, nn.Module) else Kept)(name, value, spread, self.gpu)
+            return KeptOptimizer(name, value, sharded, self.gpu, self.named_parameters)
+        return (KeptModule if isinstance(value, nn.Module) else Kept)(
+            name, value, sharded, self.gpu
+        )
 
     def hook_states(self) -> list[Any]:
         """Return the states of the communication hooks of the script's DDP wrappers. Local."""
         return [state for wrapper in self.wrappers for state in ddp_state.hook_states(wrapper)]
 
     def named_parameters(self) -> dict[str, Tensor]:
-        """Return the parameters of all saved modules by "PART/NAME". Local."""
+        """Return the parameters of all saved modules, keyed by "COMPONENT/NAME". Local."""
         return {
             f"{part}/{plain_name(name)}": parameter
             for part, module in self.modules.items()
@@ -119,16 +126,18 @@ class ScriptState:
 
     @property
     def trained(self) -> list[str]:
-        """The names of the parts with models and optimizers, which must stay finite."""
-        optimizers = [name for name, kept in self.kept.items() if isinstance(kept, KeptOptimizer)]
+        """The checkpoint components of models and optimizers, whose values must stay finite."""
+        optimizers = [
+            name for name, adapter in self.kept.items() if isinstance(adapter, KeptOptimizer)
+        ]
         return [*(f"model.{number}" for number in range(len(self.models))), *optimizers]
 
     def parts(self) -> dict[str, State]:
-        """Return the present state by part; the tensors alias live memory. Collective."""
+        """Return the current state by checkpoint component; tensors are not copied. Collective."""
         parts: dict[str, State] = {}
         for number, model in enumerate(self.models):  # first, since FSDP2 may have to reshard
             parts |= model.states(str(number))
-        parts |= {name: kept.state() for name, kept in self.kept.items()}
+        parts |= {name: adapter.state() for name, adapter in self.kept.items()}
         for name, part in parts.items():
             if reason := part.counters.get(UNSAVED):
                 self._warnings.warn("state", f"{name} is not saved completely: {reason}")
@@ -140,25 +149,29 @@ class ScriptState:
         return parts
 
     def large_parts(self) -> dict[str, State]:
-        """Return the parts with modules and optimizers, to reserve memory for. Local."""
+        """Return the module and optimizer states, for which staging memory is reserved. Local."""
         parts = {name: module_state(module) for name, module in self.modules.items()}
-        optimizers = {n: kept for n, kept in self.kept.items() if isinstance(kept, KeptOptimizer)}
-        return self._placed(parts | {name: kept.state() for name, kept in optimizers.items()})
+        optimizers = {
+            n: adapter for n, adapter in self.kept.items() if isinstance(adapter, KeptOptimizer)
+        }
+        return self._placed(parts | {name: adapter.state() for name, adapter in optimizers.items()})
 
     def expectations(self, parts: Mapping[str, State]) -> dict[str, Expectation]:
-        """Return which of the parts are compared between the ranks, and how. Local."""
-        optimizers = [kept.kept for kept in self.kept.values() if isinstance(kept, KeptOptimizer)]
-        trained = {id(p) for one in optimizers for g in one.param_groups for p in g["params"]}
+        """Return how each checkpoint component is checked for equality across ranks. Local."""
+        optimizers = [
+            adapter.kept for adapter in self.kept.values() if isinstance(adapter, KeptOptimizer)
+        ]
+        trained = {id(p) for opt in optimizers for g in opt.param_groups for p in g["params"]}
         # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
         sharded = set(self.trained) | {
             name
             for name, module in self.modules.items()
             if not trained.isdisjoint(map(id, module.parameters()))
         }
-        found = {
+        expectations = {
             name: Expectation(sharded=name in sharded)
-            for name, kept in self.kept.items()
-            if name not in self.loaders or isinstance(kept.kept, GivenLoader)
+            for name, adapter in self.kept.items()
+            if name not in self.loaders or isinstance(adapter.kept, GivenLoader)
         }
         for number, model in enumerate(self.models):
             equal: list[str] = []
@@ -166,23 +179,23 @@ class ScriptState:
                 equal = [n for n in parts[f"model.{number}"].tensors if n.startswith("param.")]
             elif model.ddp is not None:
                 equal = ddp_state.equal_parameters(model.ddp, self._size)
-            found[f"model.{number}"] = Expectation(equal, sharded=True)
-        return found
+            expectations[f"model.{number}"] = Expectation(equal, sharded=True)
+        return expectations
 
     def wanted(
-        self, checkpoint: Path, stored: Mapping[str, State], own: dict[str, State]
+        self, checkpoint: Path, stored: Mapping[str, State], current: dict[str, State]
     ) -> dict[str, State]:
-        """Return the parts to read from a checkpoint, with the shards that this rank takes. Local.
+        """Return the components, and this rank's shards, to read from a checkpoint. Local.
 
         Args:
-            checkpoint: Its folder.
-            stored: Its counters.
-            own: The parts as they are before the restore.
+            checkpoint: The checkpoint's directory.
+            stored: The checkpoint's components, without their tensors.
+            current: The script's components before the restore.
 
         Raises:
             ConfigError: The checkpoint holds an object that the script no longer gives.
         """
-        missing, surplus = own.keys() - stored.keys(), stored.keys() - own.keys()
+        missing, surplus = current.keys() - stored.keys(), stored.keys() - current.keys()
         if surplus or not missing <= self.given.keys() - self.loaders.keys():
             raise ConfigError(
                 f"{checkpoint}: lacks {sorted(missing) or 'nothing'}, and has besides "
@@ -195,29 +208,33 @@ class ScriptState:
                 f"{name} was not given to track when the checkpoint was saved. It starts from the "
                 "state that the script has given it, and is saved from now on",
             )
-        own = {name: part for name, part in own.items() if name in stored}
+        current = {name: part for name, part in current.items() if name in stored}
         if self._party:
-            kept = {name: one for name, one in self.kept.items() if name in stored}
-            own |= self._placed({name: one.expected(stored[name]) for name, one in kept.items()})
-        return own
+            adapters = {name: a for name, a in self.kept.items() if name in stored}
+            current |= self._placed(
+                {name: a.expected(stored[name]) for name, a in adapters.items()}
+            )
+        return current
 
     def load(self, checkpoint: Path, parts: Mapping[str, State], *, at_batch: bool) -> None:
-        """Restore the models and objects. Collective.
+        """Restore the models and tracked objects from a checkpoint. Collective.
 
         Args:
-            checkpoint: Its folder, for messages.
-            parts: What was read from it.
-            at_batch: False inside `track`. True before the first batch, when all but the loaders is
-                restored again, since the script may have changed something on its way there.
+            checkpoint: The checkpoint's directory, for messages.
+            parts: The components that were read from it.
+            at_batch: False inside `track`. True before the first batch, when everything but the
+                loaders is restored again, since the script may have changed state in between.
 
         Raises:
-            ConfigError: A part could not be restored; the message gives the cause.
+            ConfigError: A component could not be restored; the message gives the cause.
         """
-        optimizers = {n: kept for n, kept in self.kept.items() if isinstance(kept, KeptOptimizer)}
-        for name, kept in self.kept.items():
+        optimizers = {
+            n: adapter for n, adapter in self.kept.items() if isinstance(adapter, KeptOptimizer)
+        }
+        for name, adapter in self.kept.items():
             if name in parts.keys() - optimizers.keys() and not (at_batch and name in self.loaders):
                 with _restoring(checkpoint, name):
-                    kept.load_state(parts[name])
+                    adapter.load_state(parts[name])
         for number, model in enumerate(self.models):
             with _restoring(checkpoint, "the model"):
                 model.load_states(str(number), dict(parts))
@@ -226,33 +243,33 @@ class ScriptState:
             if name in parts and (at_batch or not optimizer.lacks_groups(parts[name])):
                 with _restoring(checkpoint, "the optimizer" if "." in name else name):
                     optimizer.load_state(parts[name])
-        for one in self.optimizers:
-            lay_like_parameters(one)
+        for opt in self.optimizers:
+            lay_like_parameters(opt)
 
     def bucket_orders(self) -> str:
-        """Return, as JSON, the order of DDP's buckets where a saved hook's state follows it."""
+        """Return the bucket order of each DDP wrapper whose hook state is saved, as JSON."""
         return json.dumps(
             [self._saves_hook(w) and ddp_state.bucket_order(w) for w in self.wrappers]
         )
 
     def restore_buckets(self, orders: str) -> None:
-        """Lay out DDP's buckets as `bucket_orders` told, before anything is loaded. Collective."""
+        """Rebuild DDP's buckets in their saved order, before any state is loaded. Collective."""
         for wrapper, order in zip(self.wrappers, json.loads(orders), strict=False):
             if order:
                 ddp_state.restore_bucket_order(wrapper, order)
 
     def _saves_hook(self, wrapper: Any) -> bool:
-        given = {id(one) for one in self.given.values()}
-        return any(id(state) in given for state in ddp_state.hook_states(wrapper))
+        tracked = {id(obj) for obj in self.given.values()}
+        return any(id(state) in tracked for state in ddp_state.hook_states(wrapper))
 
     def _placed(self, parts: dict[str, State]) -> dict[str, State]:
-        """Mark which copy of a sharded model, and which replica, each tensor belongs to."""
+        """Mark each tensor with the replica, and the copy of a sharded model, that owns it."""
         if self._party is not None:
-            party, parties = self._party
+            index, count = self._party
             for part in parts.values():
                 for name, placed in part.tensors.items():
                     if placed.pieces and placed.resize == "keep":
-                        pieces = replace(placed.pieces, party=party, parties=parties)
+                        pieces = replace(placed.pieces, party=index, parties=count)
                         part.tensors[name] = replace(placed, pieces=pieces)
         if self.replicas is not None:
             parts = {name: self.replicas.each_its_own(part) for name, part in parts.items()}
@@ -260,7 +277,7 @@ class ScriptState:
 
 
 def _require_same_names(comm: Communicator, names: list[str]) -> None:
-    """Refuse objects that only some ranks give: no resume could restore them. Collective."""
+    """Raise if the ranks track differently named objects, which could not resume. Collective."""
     by_rank = comm.allgather_json(names)
     if rank := next((rank for rank, other in enumerate(by_rank) if other != by_rank[0]), None):
         raise UsageError(
@@ -271,26 +288,26 @@ def _require_same_names(comm: Communicator, names: list[str]) -> None:
 
 
 @contextmanager
-def _restoring(checkpoint: Path, what: str) -> Iterator[None]:
-    """Say which part failed to load, with the real cause."""
+def _restoring(checkpoint: Path, component: str) -> Iterator[None]:
+    """Turn an error during a restore into a `ConfigError` that names component and cause."""
     remedy = "To begin another run, give a new folder: track(out=...) or hpctrain run --out"
     try:
         yield
     except ConfigError as error:  # hpctrain has compared names and shapes
         raise ConfigError(
-            f"{checkpoint} does not fit this script: {what} has changed since: "
+            f"{checkpoint} does not fit this script: {component} has changed since: "
             f"{str(error).rstrip('.')}. {remedy}"
         ) from error
     except (HpctrainError, OSError, MemoryError, torch.cuda.OutOfMemoryError):
         raise
     except Exception as error:
         raise ConfigError(
-            f"{checkpoint}: {what} could not be restored: {type(error).__name__}: "
+            f"{checkpoint}: {component} could not be restored: {type(error).__name__}: "
             f"{str(error).rstrip('.')}. {remedy}"
         ) from error
 
 
-def _party_of(comm: Communicator, part: Any) -> tuple[int, int]:
-    """Return this rank's copy of a sharded model, and the number of copies. Collective."""
-    told = comm.allgather_json(slot_of(part))
-    return told[: comm.rank].count(told[comm.rank]), max(map(told.count, told))
+def _party_of(comm: Communicator, parameter: Any) -> tuple[int, int]:
+    """Return the index of this rank's copy of a sharded model, and their number. Collective."""
+    slots = comm.allgather_json(slot_of(parameter))
+    return slots[: comm.rank].count(slots[comm.rank]), max(map(slots.count, slots))

@@ -1,4 +1,4 @@
-"""What a script had set up when it called `track`, and what its loop has changed about that."""
+"""Detect changed hyperparameters on resume, and restore which parameters were frozen."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.state import Counter
 
 _PROGRESS = frozenset({"last_epoch", "_step_count", "_last_lr", "params", "param_names"})
-"""Entries that are no settings, also where a script has restored its objects itself."""
+"""State entries that are not hyperparameters, even if the script restored its objects itself."""
 _MOST_SETTINGS, _MOST_SHOWN = 500, 3
 
 Settings = dict[str, dict[str, Any]]
-"""By object, its settings by path."""
+"""Maps an object's name to its hyperparameters, which are keyed by their dotted path."""
 
 
 class ScriptSetup:
-    """The fingerprint of optimizers and schedulers as created, and the changes of `requires_grad`.
+    """Records initial optimizer and scheduler hyperparameters and `requires_grad` flags.
 
     Create it before anything is restored. Every method is local.
 
     Args:
-        state: The script's objects.
-        warnings: Takes what differs from the run's first job.
+        state: The script's tracked objects.
+        warnings: Receives the differences from the run's first job.
     """
 
     def __init__(self, state: ScriptState, warnings: ResumeWarnings) -> None:
@@ -37,10 +37,11 @@ class ScriptSetup:
         self._settings = _settings(state)
         self._trainable = {name: p.requires_grad for name, p in state.named_parameters().items()}
         self.pruning_suffix = ""
-        """What pruning appends to a name, where a library's callback restores the masks."""
+        """The suffix that pruning adds to parameter names, if a framework callback restores masks.
+        """
 
     def counters(self) -> dict[str, Counter]:
-        """Return what a checkpoint keeps, and warn of parameters that a resume would lack."""
+        """Return the setup as checkpoint entries, and warn of parameters added by the loop."""
         named = self._state.named_parameters()
         known = {name.removesuffix(self.pruning_suffix) for name in self._trainable}
         if added := [n for n in named if n.removesuffix(self.pruning_suffix) not in known]:
@@ -61,32 +62,32 @@ class ScriptSetup:
         }
 
     def resume(self, counters: Mapping[str, Counter]) -> None:
-        """Name the settings that differ from the checkpoint's, and prepare DDP. Collective."""
-        first: Settings = json.loads(str(counters.get("setup", "{}")))
+        """Warn of changed hyperparameters; restore frozen layers and DDP buckets. Collective."""
+        stored: Settings = json.loads(str(counters.get("setup", "{}")))
         for name, now in self._settings.items():
-            before = first.get(name, {})
+            before = stored.get(name, {})
             differences = [
                 f"{path} was {value} and is now {now[path]}"
                 for path, value in before.items()
                 if path in now and str(now[path]) != str(value)
             ]
             if differences:
-                more = len(differences) - _MOST_SHOWN
+                rest = len(differences) - _MOST_SHOWN
                 self._warnings.warn(
                     "changed",
                     f"{name} is set up differently than in the run's first job: "
-                    f"{'; '.join(differences[:_MOST_SHOWN])}{f'; and {more} more' * (more > 0)}. "
+                    f"{'; '.join(differences[:_MOST_SHOWN])}{f'; and {rest} more' * (rest > 0)}. "
                     "The checkpoint's settings replace the script's. To train with the new ones, "
                     "set them inside the loop or begin another run",
                 )
-        self._settings |= first
+        self._settings |= stored
         unfrozen = self.restore_requires_grad(counters)
         for wrapper in self._state.wrappers:
             ddp_state.reduce_also(wrapper, unfrozen)
         self._state.restore_buckets(str(counters.get("bucket_orders", "[]")))
 
     def restore_requires_grad(self, counters: Mapping[str, Counter]) -> list[Tensor]:
-        """Freeze and unfreeze what the loop had, and return the parameters that are unfrozen."""
+        """Restore the saved `requires_grad` flags, and return the newly unfrozen parameters."""
         named, unfrozen = self._state.named_parameters(), []
         for name, flag in json.loads(str(counters.get("requires_grad", "{}"))).items():
             if name in named and named[name].requires_grad != flag:
@@ -96,28 +97,29 @@ class ScriptSetup:
 
 
 def _settings(state: ScriptState) -> Settings:
-    found: Settings = {}
-    for name, kept in state.kept.items():
+    """Return the hyperparameters of the tracked optimizers and learning rate schedulers."""
+    by_object: Settings = {}
+    for name, adapter in state.kept.items():
         values: Any = None
-        if isinstance(kept, KeptOptimizer):
+        if isinstance(adapter, KeptOptimizer):
             name = name if name in state.given else name.removesuffix(".0")
-            kinds = ", ".join(type(member).__name__ for member in kept.members)
-            groups = [_as_created(group) for group in kept.kept.param_groups]
+            kinds = ", ".join(type(member).__name__ for member in adapter.members)
+            groups = [_as_created(group) for group in adapter.kept.param_groups]
             values = {"class": kinds, "param_groups": groups}
-        elif any(hasattr(kept.kept, link) for link in ("optimizer", "optimizers")):
-            name, values = f"{name} ({type(kept.kept).__name__})", kept.state_dict()
+        elif any(hasattr(adapter.kept, link) for link in ("optimizer", "optimizers")):
+            name, values = f"{name} ({type(adapter.kept).__name__})", adapter.state_dict()
         if values is not None:
-            found[name] = dict(list(_flattened(values, ""))[:_MOST_SETTINGS])
-    return found
+            by_object[name] = dict(list(_flattened(values, ""))[:_MOST_SETTINGS])
+    return by_object
 
 
 def _as_created(group: Mapping[str, Any]) -> dict[str, Any]:
-    """A scheduler has already changed the learning rate by its first step."""
+    """Return a parameter group without `lr` if a scheduler has already changed that."""
     return {key: value for key, value in group.items() if key != "lr" or "initial_lr" not in group}
 
 
 def _flattened(value: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield the numbers and texts in nested containers with their paths."""
+    """Yield (path, value) for each number and string in nested containers."""
     if isinstance(value, Mapping):
         for key, entry in value.items():
             if key not in _PROGRESS:

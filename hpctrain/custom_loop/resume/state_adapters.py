@@ -1,4 +1,4 @@
-"""The objects that a script gives to `track`, each as one part of a checkpoint."""
+"""Adapters that turn each object given to `track` into a checkpoint component."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from hpctrain.state import CONTENT, Placed, State
 
 
 class Entries:
-    """A dictionary in which a loop holds what it carries from one step to the next. Local."""
+    """Gives `state_dict()` to a plain dictionary of values that a loop carries along. Local."""
 
     def __init__(self, entries: dict[Any, Any]) -> None:
         self._entries = entries
 
     def state_dict(self) -> dict[Any, Any]:
-        """Return the dictionary itself."""
+        """Return the wrapped dictionary itself, without a copy."""
         return self._entries
 
     def load_state_dict(self, state: dict[Any, Any]) -> None:
-        """Replace its entries."""
+        """Replace the wrapped dictionary's contents in place with the saved ones."""
         self._entries.clear()
         self._entries.update(state)
 
@@ -39,48 +39,50 @@ class Attributes:
         self.value = value
 
     def state_dict(self) -> Any:
-        """Return what `stateful.state_of` knows of the object, or else its attributes."""
+        """Return the object's state if its type is known (such as an RNG), else its attributes."""
         state = stateful_objects.state_of(self.value)
         return stateful_objects.attributes_of(self.value) if state is None else state
 
     def load_state_dict(self, state: Any) -> None:
-        """Restore the object in place."""
+        """Restore the wrapped object in place from its saved state."""
         stateful_objects.restored(self.value, state)
 
 
 class Kept:
-    """Any object with `state_dict()` and `load_state_dict()`. Every method is local.
+    """Checkpoints any object with `state_dict()` and `load_state_dict()`.
+
+    Every method is local.
 
     Args:
-        name: What the script calls it.
-        kept: The object.
-        spread: The sharded parameters; an optimizer's state for them is sharded in the same way.
-        gpu: The model's GPU, to which tensors return that were saved from a GPU.
+        name: The keyword under which the script gave it to `track`.
+        obj: The object.
+        sharded: The sharded parameters; an optimizer's state for them is sharded in the same way.
+        gpu: The model's GPU, to which tensors that were saved from a GPU are restored.
     """
 
     def __init__(
         self,
         name: str,
-        kept: Any,
-        spread: Sequence[nn.Parameter] = (),
+        obj: Any,
+        sharded: Sequence[nn.Parameter] = (),
         gpu: torch.device | None = None,
     ) -> None:
-        self.name, self.kept, self._gpu = name, kept, gpu
-        self._like = {tuple(parameter.shape): parameter for parameter in spread}
+        self.name, self.kept, self._gpu = name, obj, gpu
+        self._like = {tuple(parameter.shape): parameter for parameter in sharded}
         self._overwrites = False
-        """Whether a restore may overwrite the tensors that the object holds now."""
+        """True if a restore may overwrite the tensors that the object currently holds."""
         self._first_objects: int | None = None
-        """How many objects its state held when `track` was called."""
+        """The number of nested objects in its state when `track` was called."""
 
     def state(self) -> State:
-        """Return numbers and text as one JSON counter, with the tensors beside it."""
-        what = f"{self.name}.state_dict()"
-        text, tensors = pack(self.state_dict(), what, spread=True, objects=True)
+        """Serialize the object's `state_dict()` into a JSON string and a list of tensors."""
+        label = f"{self.name}.state_dict()"
+        text, tensors = pack(self.state_dict(), label, spread=True, objects=True)
         placed = {
-            str(at): part_of(t) if is_spread(t) else Placed(t) for at, t in enumerate(tensors)
+            str(index): part_of(t) if is_spread(t) else Placed(t) for index, t in enumerate(tensors)
         }
         state = State(placed, {CONTENT: text})
-        if on_gpu := [str(at) for at, tensor in enumerate(tensors) if tensor.is_cuda]:
+        if on_gpu := [str(index) for index, tensor in enumerate(tensors) if tensor.is_cuda]:
             state.counters["on_gpu"] = " ".join(on_gpu)
         objects = count_objects(text)
         self._first_objects = objects if self._first_objects is None else self._first_objects
@@ -92,20 +94,23 @@ class Kept:
         return state
 
     def state_dict(self) -> Any:
-        """Return what is saved of the object."""
+        """Return the wrapped object's `state_dict()`."""
         return self.kept.state_dict()
 
     def load_state_dict(self, state: Any) -> None:
-        """Restore the object from that."""
+        """Load a `state_dict()` into the wrapped object."""
         give_state(self.kept, state)
 
     def expected(self, stored: State) -> State:
-        """Return the shards that this rank takes of a checkpoint; the object may have none yet."""
+        """Return the shards that this rank reads from a checkpoint, from the stored shapes.
+
+        The object itself may have no tensors yet, like an optimizer before its first step.
+        """
         shapes = spread_shapes(str(stored.counters[CONTENT]))
-        return State({str(at): part_of(self._like[shape]) for at, shape in shapes.items()})
+        return State({str(index): part_of(self._like[shape]) for index, shape in shapes.items()})
 
     def load_state(self, state: State) -> None:
-        """Restore the object, moving one tensor at a time to its device."""
+        """Restore the object from a checkpoint, moving one tensor at a time to its device."""
         current, text = self.state_dict(), str(state.counters[CONTENT])
         _, live = pack(current, self.name, objects=True)
         count, shapes = sum(name.isdigit() for name in state.tensors), spread_shapes(text)
@@ -114,17 +119,17 @@ class Kept:
         for index in range(count):
             stored = state.tensors[str(index)]
             old = live[index] if len(live) == count else None
-            whole = self._like[shapes[index]] if index in shapes else None
+            sharded = self._like[shapes[index]] if index in shapes else None
             device: Any = (self._gpu if str(index) in on_gpu else None) or "cpu"
-            if (like := old if whole is None else whole) is not None and not like.is_cpu:
+            if (like := old if sharded is None else sharded) is not None and not like.is_cpu:
                 device = like.device
             tensor = _restored(stored, device, old if self._overwrites else None)
-            tensors.append(tensor if whole is None else spread_like(whole, tensor))
+            tensors.append(tensor if sharded is None else spread_like(sharded, tensor))
         self.load_state_dict(unpack(text, tensors, current))
 
 
 class KeptModule(Kept):
-    """A further module, such as averaged weights, which is saved as the model is."""
+    """Checkpoints an additional `nn.Module`, such as EMA weights, in the model's format."""
 
     def state(self) -> State:
         return module_state(self.kept)
@@ -140,7 +145,7 @@ class KeptModule(Kept):
 
 
 def _restored(stored: Placed, device: Any, old: Tensor | None) -> Tensor:
-    """Return the stored values in memory that the object may keep: in `old`, if that fits."""
+    """Return a stored tensor in memory that the object may keep, reusing `old` if it fits."""
     values = stored.tensor
     if old is not None and old.dtype == values.dtype:
         values = values.view(old.shape) if stored.pieces else values  # a shard is stored flat

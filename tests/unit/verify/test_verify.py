@@ -1,4 +1,4 @@
-"""What `hpctrain verify` says where it cannot begin, and how it compares tensors."""
+"""Usage errors of `hpctrain verify`, and its comparison of synthetic traces."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ from hpctrain.verify.trace import Epoch, Step, Trace, write
 def verify(capsys, monkeypatch):
     """Runs the command; its exit code, and what it has printed as an error."""
 
-    def run(*words: str) -> tuple[int, str]:
+    def run(*argv: str) -> tuple[int, str]:
         monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
-        return run_command_line(["verify", *words]), capsys.readouterr().err
+        return run_command_line(["verify", *argv]), capsys.readouterr().err
 
     return run
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("argv", "message"),
     [
         ([], "give the script itself"),
         (["--", "torchrun", "train.py"], "without a launcher"),
         (["--", "python", "nowhere.py"], "nowhere.py: there is no such script"),
     ],
 )
-def test_a_command_that_is_no_script_is_refused(words, said, verify):
-    code, error = verify(*words)
-    assert (code, said in error) == (2, True), error
+def test_a_command_that_is_no_script_is_refused(argv, message, verify):
+    code, error = verify(*argv)
+    assert (code, message in error) == (2, True), error
 
 
 def test_under_a_launcher_it_is_refused(verify, monkeypatch):
@@ -53,26 +53,26 @@ def test_under_a_launcher_it_is_refused(verify, monkeypatch):
     assert (code, "starts the ranks itself" in error) == (2, True), error
 
 
-def test_without_mpirun_it_says_what_is_missing(verify, monkeypatch, tmp_path):
+def test_a_missing_mpirun_is_reported(verify, monkeypatch, tmp_path):
     monkeypatch.setattr(local_launch.sys, "executable", str(tmp_path / "python"))
     monkeypatch.setenv("PATH", str(tmp_path))
     code, error = verify("--", "python", __file__)
     assert (code, "no mpirun" in error) == (69, True), error
 
 
-def test_a_sketch_keeps_the_length_of_a_difference():
+def test_a_sketch_preserves_the_norm_of_a_difference():
     generator = torch.Generator().manual_seed(0)
-    one, other = torch.randn(2, 300, 200, generator=generator)
-    found = length([sketch(one) - sketch(other)])
-    assert found == pytest.approx(float((one - other).norm()), rel=0.15)
-    assert torch.allclose(sketch(one) + sketch(other), sketch(one + other), atol=1e-3)
+    item, other = torch.randn(2, 300, 200, generator=generator)
+    result = length([sketch(item) - sketch(other)])
+    assert result == pytest.approx(float((item - other).norm()), rel=0.15)
+    assert torch.allclose(sketch(item) + sketch(other), sketch(item + other), atol=1e-3)
 
 
 def test_batches_are_joined_whatever_their_nesting():
     parts = [{"x": torch.full((n, 2), n), "names": ["a"] * n, "scale": 2} for n in (1, 2)]
-    whole = joined(parts)
-    assert whole["x"].tolist() == [[1, 1], [2, 2], [2, 2]]
-    assert (whole["names"], whole["scale"]) == (["a"] * 3, 2)
+    full = joined(parts)
+    assert full["x"].tolist() == [[1, 1], [2, 2], [2, 2]]
+    assert (full["names"], full["scale"]) == (["a"] * 3, 2)
     with pytest.raises(ValueError, match="different shapes"):
         joined([torch.ones(1, 2), torch.ones(1, 3)])
 
@@ -83,7 +83,7 @@ def test_every_cause_names_a_line_that_steps_have():
 
 def trace(rank: int = 0) -> Trace:
     """Two updates of one parameter, in two epochs of 40 samples, without a mistake."""
-    found = Trace(eps=1e-7)
+    result = Trace(eps=1e-7)
     for number in range(2):
         weight, gradient = torch.full((4,), 1.0 - number), torch.full((4,), 0.5)
         step = Step(number, {name: f"train.py:{n}" for n, name in enumerate(LINES)})
@@ -93,12 +93,12 @@ def trace(rank: int = 0) -> Trace:
         step.gradient, step.used, step.clipped = [gradient], [gradient], [True]
         step.lr, step.threshold, step.state = [0.1], 1.0, [weight]
         step.between, step.watched = [gradient], [0.3]
-        found.steps.append(step)
+        result.steps.append(step)
         order = [(place * 7 + number) % 20 * 2 + rank for place in range(20)]
         epoch = Epoch("train.py:9", True, number, "data", [order[:8], order[8:16]], order[16:])
         epoch.ended = epoch.learnt = epoch.reseeded = True
-        found.epochs.append(epoch)
-    return found
+        result.epochs.append(epoch)
+    return result
 
 
 LINES = ("forward", "backward", "clip between", "clip", "schedule", "step")
@@ -111,7 +111,7 @@ def change(**values: Any) -> Callable[[Trace], None]:
 
 
 def epochs(alter: Callable[[Epoch], None]) -> Callable[[Trace], None]:
-    return lambda trace: [alter(one) for one in trace.epochs]
+    return lambda trace: [alter(item) for item in trace.epochs]
 
 
 def same_places(epoch: Epoch) -> None:
@@ -143,48 +143,48 @@ def fewer(epoch: Epoch) -> None:
         ("plateau", [1], change(watched=[0.4])),
         ("schedule", [0, 1], change(schedules=2)),
         ("step sizes", [1], change(lr=[0.2])),
-        ("step size", [0, 1], lambda trace: [setattr(one, "lr", [0.3]) for one in trace.steps]),
+        ("step size", [0, 1], lambda trace: [setattr(item, "lr", [0.3]) for item in trace.steps]),
         ("update", [0, 1], change(after=[NEW])),
     ],
 )
-def test_what_differs_is_named(cause, who, alter):
+def test_each_mismatch_is_reported_with_its_cause(cause, who, alter):
     ranks = [trace(rank) for rank in range(2)]
-    whole = trace()
-    for epoch in whole.epochs:
+    full = trace()
+    for epoch in full.epochs:
         epoch.rest = [place for place in range(40) if place not in sum(epoch.batches, [])]
-    assert {one.level for one in compare(Runs(ranks, [], trace(), whole), [Trace()])} == {"ok"}
+    assert {item.level for item in compare(Runs(ranks, [], trace(), full), [Trace()])} == {"ok"}
     for rank in who:
         alter(ranks[rank])
-    last = compare(Runs(ranks, [], trace(), whole), [Trace()])[-1]
+    last = compare(Runs(ranks, [], trace(), full), [Trace()])[-1]
     assert last.values.get("cause") == cause, last
 
 
 def test_parameters_that_are_not_averaged_are_named():
     ranks = [trace(rank) for rank in range(2)]
-    for one, own in zip(ranks, (TWICE, NEW), strict=True):
-        one.steps[0].names = ["weight", "bias", "scale"]
-        one.steps[0].gradient = [TWICE, own, own]
-    found = gradient(Runs(ranks, [], trace(), trace()), [one.steps[0] for one in ranks])
-    assert found.values["missing"] == ["bias", "scale"]
-    assert found.text.endswith("bias and scale")
+    for item, local in zip(ranks, (TWICE, NEW), strict=True):
+        item.steps[0].names = ["weight", "bias", "scale"]
+        item.steps[0].gradient = [TWICE, local, local]
+    result = gradient(Runs(ranks, [], trace(), trace()), [item.steps[0] for item in ranks])
+    assert result.values["missing"] == ["bias", "scale"]
+    assert result.text.endswith("bias and scale")
 
 
 @pytest.mark.parametrize(
-    ("error", "said"),
+    ("error", "message"),
     [("", "the script itself fails"), ("it uses FSDP1", "rank 0: it uses FSDP1; rank 1: closed")],
 )
-def test_what_follows_from_another_rank_is_not_the_script_s_own_error(error, said, tmp_path):
+def test_an_error_caused_by_another_rank_is_not_blamed_on_the_script(error, message, tmp_path):
     (tmp_path / "once").mkdir()
     write(Trace(error=error), tmp_path / "once" / "rank-0")
     write(Trace(error="closed", raised=[(1.0, "closed")]), tmp_path / "once" / "rank-1")
     single_process.main(tmp_path, 2, 1.0, [])
-    assert said in (tmp_path / "found.json").read_text()
+    assert message in (tmp_path / "found.json").read_text()
 
 
 def test_two_views_of_a_sample_are_one_sample():
     ranks = [trace(rank) for rank in range(2)]
-    for one in ranks:
-        one.steps[0].rows, one.steps[0].given = 16, 8
+    for item in ranks:
+        item.steps[0].rows, item.steps[0].given = 16, 8
     assert samples(ranks, trace(), 0).text.startswith("16 at an update")
 
 
@@ -196,13 +196,13 @@ def test_two_views_of_a_sample_are_one_sample():
         ("resumed state", "state", []),
     ],
 )
-def test_what_a_stop_has_changed_is_named(cause, where, value):
+def test_state_that_a_resume_changes_is_reported(cause, where, value):
     ranks, again = ([trace(rank) for rank in range(2)] for _ in range(2))
-    for one, other in zip(ranks, again, strict=True):
-        one.saved, other.loaded, other.steps = {"file": 1}, "file", other.steps[1:]
+    for item, other in zip(ranks, again, strict=True):
+        item.saved, other.loaded, other.steps = {"file": 1}, "file", other.steps[1:]
         other.steps[0].number = 0
     runs = Runs(ranks, [], trace(), trace())
     assert compare(runs, again)[-1].text == "started again, it goes on as without the stop"
-    for one in again:
-        setattr(one.steps[0], where, value)
+    for item in again:
+        setattr(item.steps[0], where, value)
     assert compare(runs, again)[-1].values.get("cause") == cause

@@ -1,4 +1,4 @@
-"""What `hpctrain verify` sees of a script's state, and what it says about a resume."""
+"""The script state that `hpctrain verify` snapshots, and its findings about a resume."""
 
 from __future__ import annotations
 
@@ -36,20 +36,20 @@ def jobs(variables, weight=lambda step, resumed: 1.0 + step):
     """Six updates straight, and stopped after three; `variables(n)` after n updates of a start."""
 
     def job(steps, resumed):
-        found = Job(at_start=Walk(variables(0).items(), {}).found)
-        for own, step in enumerate(steps, start=1):
-            update = Update(step / 2, "train.py:9", state=Walk(variables(own).items(), {}).found)
+        result = Job(at_start=Walk(variables(0).items(), {}).found)
+        for local, step in enumerate(steps, start=1):
+            update = Update(step / 2, "train.py:9", state=Walk(variables(local).items(), {}).found)
             update.weights = [("weight", value_of(torch.full((3,), weight(step, resumed))))]
-            found.made.append(update)
-        return found
+            result.made.append(update)
+        return result
 
     stopped = job([1, 2, 3], False)
     stopped.at_stop = stopped.made[-1].state
     return job(range(1, 7), False), stopped, job([4, 5, 6], True)
 
 
-def findings(*given, ranks=1):
-    straight, stopped, resumed = jobs(*given)
+def findings(*options, ranks=1):
+    straight, stopped, resumed = jobs(*options)
     return compare_jobs([straight] * ranks, [[stopped] * ranks, [resumed] * ranks])
 
 
@@ -66,32 +66,32 @@ def findings(*given, ranks=1):
     ],
 )
 def test_lost_state_is_a_fault_with_its_remedy(variables, text, fix):
-    [found] = findings(variables)
-    assert (found.level, found.values["update"]) == ("fault", 4)
-    assert text in found.text
-    assert fix in found.fix
+    [result] = findings(variables)
+    assert (result.level, result.values["update"]) == ("fault", 4)
+    assert text in result.text
+    assert fix in result.fix
 
 
 def test_a_lost_counter_is_a_note_until_it_changes_the_weights():
     same, note = findings(lambda n: {"step": n})
     assert (same.level, note.level, note.values["lost"]) == ("ok", "note", ["step"])
-    [found] = findings(
+    [result] = findings(
         lambda n: {"step": n}, lambda step, resumed: step + resumed * (step > 4.0) / 2
     )
-    assert (found.level, found.values["update"], found.values["lost"]) == ("fault", 5, ["step"])
+    assert (result.level, result.values["update"], result.values["lost"]) == ("fault", 5, ["step"])
 
 
 def test_what_differs_without_a_stop_is_not_blamed_on_it():
     clock = iter(range(100))
-    assert [one.level for one in findings(lambda n: {"timer": Counter(next(clock))})] == ["ok"]
+    assert [item.level for item in findings(lambda n: {"timer": Counter(next(clock))})] == ["ok"]
 
 
 @pytest.mark.parametrize(
     ("ranks", "off", "level"), [(2, 1e-5, "fault"), (4, 1e-5, "ok"), (4, 1e-2, "fault")]
 )
 def test_more_than_two_ranks_resume_to_rounding(ranks, off, level):
-    [found] = findings(lambda n: {}, lambda step, resumed: step * (1 + off * resumed), ranks=ranks)
-    assert found.level == level
+    [result] = findings(lambda n: {}, lambda step, resumed: step * (1 + off * resumed), ranks=ranks)
+    assert result.level == level
 
 
 def test_a_resume_that_fails_or_ends_early_is_a_fault():
@@ -99,20 +99,20 @@ def test_a_resume_that_fails_or_ends_early_is_a_fault():
     resumed.made.pop()
     assert "it ends after update 5" in compare_jobs([straight], [[stopped], [resumed]])[0].text
     resumed.error = "it ends with KeyError"
-    [found] = compare_jobs([straight], [[stopped], [resumed]])
-    assert (found.level, found.text) == ("fault", "resumed after update 3, it ends with KeyError")
+    [result] = compare_jobs([straight], [[stopped], [resumed]])
+    assert (result.level, result.text) == ("fault", "resumed after update 3, it ends with KeyError")
 
 
 @pytest.mark.parametrize(
-    ("epochs", "wanted"),
+    ("epochs", "expected_stops"),
     [
         ([n / 10 for n in range(1, 31)], [17]),
         ([n / 5 for n in range(1, 26)], [8, 18]),
         ([0] * 8, [5]),
     ],
 )
-def test_stops_lie_inside_epochs(epochs, wanted):
-    assert stops([Update(epoch) for epoch in epochs]) == wanted
+def test_stops_lie_inside_epochs(epochs, expected_stops):
+    assert stops([Update(epoch) for epoch in epochs]) == expected_stops
 
 
 def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
@@ -127,7 +127,7 @@ def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
     assert [len(long), len([*long]), len(short), len([*short])] == [9, 9, 5, 5]
 
 
-def test_a_saved_file_is_renamed_and_copied_aside(tmp_path, monkeypatch):
+def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monkeypatch):
     def instead(owner, name, make):
         monkeypatch.setattr(owner, name, make(getattr(owner, name)))
 
@@ -156,8 +156,8 @@ def test_the_count_of_a_mask_is_read_from_the_loss():
 @pytest.mark.parametrize(("counts", "level"), [((1.0, 3.0), "fault"), ((2.0, 2.0), "note")])
 def test_a_mean_of_the_ranks_gradients_is_not_ok_by_itself(counts, level):
     ranks, parts = ([trace(rank) for rank in range(2)] for _ in range(2))
-    for part, count, own in zip(parts, counts, ([1.0, 0, 1, 0], [0, 1.0, 0, 1]), strict=True):
-        part.steps[0].divisors, part.steps[0].gradient = [count], [torch.tensor(own)]
+    for part, count, local in zip(parts, counts, ([1.0, 0, 1, 0], [0, 1.0, 0, 1]), strict=True):
+        part.steps[0].divisors, part.steps[0].gradient = [count], [torch.tensor(local)]
     runs = Runs(ranks, parts, parts[0], Trace(error="other noise"))
-    found = gradient(runs, [one.steps[0] for one in ranks])
-    assert (found.level, found.values.get("targets", [*counts])) == (level, [*counts])
+    result = gradient(runs, [item.steps[0] for item in ranks])
+    assert (result.level, result.values.get("targets", [*counts])) == (level, [*counts])

@@ -1,11 +1,11 @@
-"""How `hpctrain verify` waits for what it starts."""
+"""The timeout with which `hpctrain verify` waits for the processes that it launches."""
 
 import os
 
 from hpctrain.verify import runner
 
 
-def test_a_launcher_that_stays_when_all_is_written_is_ended(tmp_path, monkeypatch):
+def test_a_launcher_that_hangs_after_its_ranks_finished_is_killed(tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "_LEAVES_S", 0.2)
     trace = tmp_path / "rank-0"
     command = ["bash", "-c", f"echo done; touch {trace}; exec sleep 60"]

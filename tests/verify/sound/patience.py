@@ -1,4 +1,4 @@
-"""torch's DDP with two backward passes for an update, and a step size that follows the loss."""
+"""torch's DDP with two backward passes per update, and a learning rate that follows the loss."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""As nanoGPT trains: random windows, gradients of several backward passes, a schedule by hand."""
+"""Training in nanoGPT's style: random windows, gradient accumulation, a hand-written schedule."""
 
 import math
 
