@@ -1,1 +1,1 @@
-"""From TOML files to a validated `Run`."""
+"""Load, merge and validate run configurations from TOML files, dictionaries and `--set`."""

@@ -1,4 +1,4 @@
-"""In which settings two configurations of a run differ."""
+"""Compare two run configurations, and list the settings that affect training and differ."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import toml_value
 
 _OF_NO_STEP = {"name", "checkpoint", "record", "watchdog"}
-"""Tables and keys that no step of the training depends on."""
+"""Sections and keys on which no training step depends."""
 _PLACES = {
     "data.root", "data.stage", "data.workers", "data.prefetch", "data.every_folder",
     "exchange.dense_backend",
     "train.device", "train.share_gpus", "train.threads",
 }  # fmt: skip
-"""Where things are, and how they are carried."""
+"""Keys that only choose where data and computation are placed, and how they are moved."""
 
 
 @dataclass(frozen=True)
 class Change:
-    """A setting that is another one now; "unset" where one side lacks it."""
+    """A configuration key with its old and new value; "unset" if one side lacks the key."""
 
     key: str
     before: str
@@ -32,45 +32,50 @@ class Change:
 
 
 def changes(before: Run, after: Run) -> list[Change]:
-    """What training depends on and is not the same, in the order of the tables. Local.
+    """Return the training-relevant settings that differ between two configurations. Local.
 
-    Both have their defaults filled in, so a key that is merely written out is no change. Of a table
-    that changed its `kind` the keys that only one of the kinds has are left out.
+    They come in the order of the sections. Both sides have their defaults filled in, so spelling
+    out a default is no change. If a section changed its `kind`, the keys that only one of the kinds
+    has are left out.
     """
-    was, now = (
+    old, new = (
         {key: toml_value(value) for key, value in settings(run).items()} for run in (before, after)
     )
-    found = []
-    for key in dict.fromkeys([*was, *now]):
-        table, _, name = key.rpartition(".")
-        kind = f"{table}.kind"
-        others = name != "kind" and was.get(kind) != now.get(kind)
-        unseen = key in _PLACES or not of_a_step(key)
-        if was.get(key) == now.get(key) or unseen or (others and not (key in was and key in now)):
+    differences = []
+    for key in dict.fromkeys([*old, *new]):
+        section, _, name = key.rpartition(".")
+        kind = f"{section}.kind"
+        kind_changed = name != "kind" and old.get(kind) != new.get(kind)
+        ignored = key in _PLACES or not of_a_step(key)
+        if (
+            old.get(key) == new.get(key)
+            or ignored
+            or (kind_changed and not (key in old and key in new))
+        ):
             continue
-        found.append(Change(key, was.get(key, "unset"), now.get(key, "unset")))
-    return found
+        differences.append(Change(key, old.get(key, "unset"), new.get(key, "unset")))
+    return differences
 
 
 def of_a_step(key: str) -> bool:
-    """Whether a step can depend on a setting; not so on names, records and checkpoints. Local."""
+    """Return False for keys that only concern the name, logging, checkpoints or watchdog. Local."""
     return key.partition(".")[0] not in _OF_NO_STEP
 
 
 def settings(run: Run) -> dict[str, Any]:
-    """Every setting by its dotted key, defaults included. Local, pure.
+    """Return every setting by its dotted key, defaults included. Local, pure.
 
-    The tables of a list are numbered from 0: `sync.0.period`.
+    The sections of a list are numbered from 0: `sync.0.period`.
     """
     return dict(leaves(run.model_dump(exclude_none=True)))
 
 
-def leaves(tree: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
-    """Dotted keys and values of nested tables, as `settings` has them. Local, pure."""
+def leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (dotted key, value) for each setting in nested sections. Local, pure."""
     for key, value in tree.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
-            value = {str(number): table for number, table in enumerate(value)}
+            value = {str(index): section for index, section in enumerate(value)}
         if isinstance(value, dict):
-            yield from leaves(value, f"{above}{key}.")
+            yield from leaves(value, f"{prefix}{key}.")
         elif value != []:
-            yield f"{above}{key}", value
+            yield f"{prefix}{key}", value

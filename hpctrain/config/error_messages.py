@@ -1,4 +1,4 @@
-"""Configuration mistakes in one line each: file, table, key, what is allowed, the nearest name."""
+"""Turn pydantic validation errors into one-line messages with file, key and a suggested fix."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from unicodedata import normalize
 
 from pydantic import BaseModel, ValidationError
 
+from hpctrain.config.aliases import SECTION_ALIASES
 from hpctrain.config.key_synonyms import KEYS, TOLD_TO_THE_LAUNCHER, VALUES
 from hpctrain.config.size_limits import MAX_LISTED_MISTAKES, shortened
 from hpctrain.config.toml_read import line_of, text_of
@@ -29,9 +30,9 @@ _RULES = {
     "string_type": 'must be text, such as "a"',
     "list_type": "must be a list, such as [16, 32]",
 }
-"""By type of pydantic's error, where its own words do not say what to write."""
+"""Messages by pydantic error type, for errors whose own text does not say what to write."""
 _OWN = "MODULE:NAME"
-"""Stands for every `kind` of the user's own."""
+"""The placeholder tag for every user-defined `kind`."""
 _FIRST = {
     "data": 'kind = "images"',
     "model": 'kind = "cnn"',
@@ -39,7 +40,7 @@ _FIRST = {
     "train": "epochs = 10",
     "batch": "batch_global = 128",
 }
-"""What a table may begin with; the others with their kind."""
+"""An example first line for some sections; the others begin with their `kind`."""
 
 
 def explain_all(
@@ -49,198 +50,205 @@ def explain_all(
     label: str,
     origins: Mapping[KeyPath, str],
 ) -> str:
-    """List the mistakes, one per line and up to a limit; arguments as for `explain`. Local."""
-    wrong: dict[KeyPath, Any] = {}
-    more = []
-    for one in error.errors(include_url=False):
-        where = locate(root, tree, one["loc"])[0]
-        if len(wrong) == MAX_LISTED_MISTAKES and where not in wrong:
-            more = [f"{label}: has more mistakes; only the first {MAX_LISTED_MISTAKES} are listed"]
+    """Format all errors, one per line and up to a limit; arguments as for `explain`. Local."""
+    by_path: dict[KeyPath, Any] = {}
+    overflow = []
+    for entry in error.errors(include_url=False):
+        path = locate(root, tree, entry["loc"])[0]
+        if len(by_path) == MAX_LISTED_MISTAKES and path not in by_path:
+            overflow = [
+                f"{label}: has more mistakes; only the first {MAX_LISTED_MISTAKES} are listed"
+            ]
             break
-        before = wrong.setdefault(where, one)
-        if before is not one and one["type"] == "string_pattern_mismatch":  # or one's own function
-            before["ctx"]["expected"] += ", package.module:function"
+        first = by_path.setdefault(path, entry)
+        if (
+            first is not entry and entry["type"] == "string_pattern_mismatch"
+        ):  # or a custom function
+            first["ctx"]["expected"] += ", package.module:function"
     # A key under another program's name is one mistake, not a missing and an unknown key.
-    named = {
-        meant[0]
-        for where, one in wrong.items()
-        if one["type"] == "extra_forbidden" and (meant := key_meant(where, root, tree))
+    suggested = {
+        match[0]
+        for path, entry in by_path.items()
+        if entry["type"] == "extra_forbidden" and (match := key_meant(path, root, tree))
     }
     lines = [
-        explain(one, root, tree, label, origins)
-        for where, one in wrong.items()
-        if not (one["type"] == "missing" and where in named)
+        explain(entry, root, tree, label, origins)
+        for path, entry in by_path.items()
+        if not (entry["type"] == "missing" and path in suggested)
     ]
-    return "\n".join(dict.fromkeys(lines + more))
+    return "\n".join(dict.fromkeys(lines + overflow))
 
 
 def explain(
     error: Any, root: type[BaseModel], tree: Tree, label: str, origins: Mapping[KeyPath, str]
 ) -> str:
-    """One pydantic error as a line for the person who wrote the file. Local.
+    """Format one pydantic error as a line for the author of the configuration. Local.
 
     Args:
         error: An entry of `ValidationError.errors()`.
-        root: The model that was validated.
-        tree: What was validated.
-        label: The configuration's name, where no layer set the key.
+        root: The pydantic model that was validated.
+        tree: The configuration that was validated.
+        label: The configuration's name, used if no layer set the key.
         origins: The layer that set each key.
     """
-    where, owner = locate(root, tree, error["loc"])
-    set_by = [origins[where[:n]] for n in range(len(where), 0, -1) if where[:n] in origins]
+    path, owner = locate(root, tree, error["loc"])
+    set_by = [origins[path[:n]] for n in range(len(path), 0, -1) if path[:n] in origins]
+    at = path
     if error["type"] in ("union_tag_invalid", "own"):
-        kind = (*where, "kind")
-        set_by = [origins[kind]] if kind in origins else set_by
-    elif error["type"] == "extra_forbidden":  # of an unknown table only its keys have one
-        set_by += [layer for key, layer in origins.items() if key[: len(where)] == where]
-    at = (*where, "kind") if error["type"] in ("union_tag_invalid", "own") else where
+        at = (*path, "kind")
+        set_by = [origins[at]] if at in origins else set_by
+    elif error["type"] == "extra_forbidden":  # of an unknown section, only keys have an origin
+        set_by += [layer for key, layer in origins.items() if key[: len(path)] == path]
     origin = _with_line(next(iter(set_by), label), at)
-    dotted = shortened(".".join(str(part) for part in where))
-    given = error["input"]
+    dotted = shortened(".".join(str(part) for part in path))
+    value = error["input"]
     message = error["msg"].removeprefix("Value error, ")
     match error["type"]:
         case "extra_forbidden":
-            return f"{origin}: unknown key {dotted}" + _other_key(where, owner, root, tree, origin)
-        case "missing" if len(where) == 1 and dotted in root.model_fields:
-            such = f", such as [{dotted}] with {_FIRST[dotted]}" if dotted in _FIRST else ""
-            return f"{origin}: table {dotted} is missing{such}"
+            return f"{origin}: unknown key {dotted}" + _other_key(path, owner, root, tree, origin)
+        case "missing" if len(path) == 1 and dotted in root.model_fields:
+            example = f", such as [{dotted}] with {_FIRST[dotted]}" if dotted in _FIRST else ""
+            return f"{origin}: table {dotted} is missing{example}"
         case "missing":
             return f"{origin}: key {dotted} is missing"
         case "literal_error":
             expected = str(error["ctx"]["expected"]).replace(" or ", ", ").replace("'", "")
-            return f"{origin}: {dotted} = {_shown(given)}{nearest(given, expected.split(', '))}"
-        case "union_tag_not_found" | "model_type" if not isinstance(given, Mapping):
-            begins = _FIRST.get(dotted, "kind = ").partition(" =")[0]
-            value = _shown(given)
+            return f"{origin}: {dotted} = {_shown(value)}{nearest(value, expected.split(', '))}"
+        case "union_tag_not_found" | "model_type" if not isinstance(value, Mapping):
+            first_key = _FIRST.get(dotted, "kind = ").partition(" =")[0]
+            literal = _shown(value)
             return (
-                f"{origin}: {dotted} = {value}: must be a table, [{dotted}]; write "
-                f"{dotted}.{begins} = {value}"
+                f"{origin}: {dotted} = {literal}: must be a table, [{dotted}]; write "
+                f"{dotted}.{first_key} = {literal}"
             )
-        case "list_type" if isinstance(given, Mapping):
-            return f"{origin}: {dotted} may stand several times: write [[{dotted}]], not [{dotted}]"
+        case "list_type" if isinstance(value, Mapping):
+            return (
+                f"{origin}: {dotted} may appear several times: write [[{dotted}]], not [{dotted}]"
+            )
         case "union_tag_not_found":
-            key = max(at for at, part in enumerate(where) if isinstance(part, str))
-            holder = locate(root, tree, where[: key + 1])[1] or root
-            models = _models(holder.model_fields[str(where[key])].annotation)
+            key = max(at for at, part in enumerate(path) if isinstance(part, str))
+            parent = locate(root, tree, path[: key + 1])[1] or root
+            models = _models(parent.model_fields[str(path[key])].annotation)
             kinds = [_tag(model) for model in models]
             return f"{origin}: {dotted}.kind is missing (allowed: {', '.join(kinds)})"
         case "union_tag_invalid":
             tags = str(error["ctx"]["expected_tags"]).replace("'", "").split(", ")
-            return f"{origin}: {dotted}.kind = {_shown(given['kind'])}" + nearest(
-                given["kind"], tags
-            )
+            tag = value["kind"]
+            return f"{origin}: {dotted}.kind = {_shown(tag)}{nearest(tag, tags)}"
         case "own":
             return f"{origin}: {message}"
-        case "value_error" if isinstance(given, dict | BaseModel):
+        case "value_error" if isinstance(value, dict | BaseModel):
             return f"{origin}: {f'[{dotted}] ' if dotted else ''}{message}"
-    return f"{origin}: {dotted} = {_shown(given)}: {_rule(error, given, message)}"
+    return f"{origin}: {dotted} = {_shown(value)}: {_rule(error, value, message)}"
 
 
-def _as_function(given: str) -> str:
+def _as_function(name: str) -> str:
     """Respell a dotted name as "module:function" or "module:Class.method"; "" if it is neither."""
-    spelling = re.sub(r"\.py:+|:+", ":", given.removesuffix("()"))
+    spelling = re.sub(r"\.py:+|:+", ":", name.removesuffix("()"))
     if ":" not in spelling:
         parts = spelling.split(".")
         classes = [n for n, part in enumerate(parts) if n and part[:1].isupper()]
         split = classes[0] if classes else -1
         spelling = f"{'.'.join(parts[:split])}:{'.'.join(parts[split:])}"
-    return spelling if re.fullmatch(PATTERN, spelling) and not given.endswith(".py") else ""
+    return spelling if re.fullmatch(PATTERN, spelling) and not name.endswith(".py") else ""
 
 
-def nearest(given: object, allowed: Sequence[str]) -> str:
-    """The end of a message about a name that is not among `allowed`. Local."""
-    given = normalize("NFKC", shortened(str(given))).strip(" .,;")
-    plain = {name.casefold(): name for name in allowed}
-    word = str(given).casefold()
-    spelling = _as_function(str(given))
-    if VALUES.get(word) in plain:
-        near = [VALUES[word]]
-    elif spelling and any(":" in one for one in allowed):
-        near = [spelling]
+def nearest(value: object, allowed: Sequence[str]) -> str:
+    """Return the "did you mean ...? (allowed: ...)" suffix for an invalid name. Local."""
+    value = normalize("NFKC", shortened(str(value))).strip(" .,;")
+    by_casefold = {name.casefold(): name for name in allowed}
+    word, spelling = value.casefold(), _as_function(value)
+    synonym, _, note = VALUES.get(word, "").partition(": ")
+    if synonym and synonym in by_casefold:
+        return f'; did you mean "{synonym}"?{note and " " + note} (allowed: {", ".join(allowed)})'
+    if spelling and any(":" in name for name in allowed):
+        matches = [spelling]
     else:
-        near = [plain[one] for one in difflib.get_close_matches(word, plain, n=1)]
-    hint = f'; did you mean "{near[0]}"?' if near else ""
+        matches = [by_casefold[name] for name in difflib.get_close_matches(word, by_casefold, n=1)]
+    hint = f'; did you mean "{matches[0]}"?' if matches else ""
     return f"{hint} (allowed: {', '.join(allowed)})"
 
 
-def key_meant(where: KeyPath, root: type[BaseModel], tree: Tree) -> tuple[KeyPath, str] | None:
-    """The key that somebody knows by another name, or looks for in another table. Local.
+def key_meant(path: KeyPath, root: type[BaseModel], tree: Tree) -> tuple[KeyPath, str] | None:
+    """Find the intended key for another tool's name, or for a key in the wrong section. Local.
 
     Returns:
-        The key, and what is different about it; None where none is known.
+        The key's path and a note on how it differs; None if there is no match.
     """
-    *table, given = where
-    word = str(given).casefold().replace("-", "_")
-    known = KEYS.get(f"{where[0]}.{word}") or KEYS.get(word, "")
-    other, _, remark = known.partition(": ")
+    *section, key = path
+    word = str(key).casefold().replace("-", "_")
+    known = KEYS.get(f"{path[0]}.{word}") or KEYS.get(word, "")
+    other, _, note = known.partition(": ")
     kinds = {name: field.annotation for name, field in root.model_fields.items()}
-    tables = [
-        one for one, kind in kinds.items() if get_origin(kind) is not list and [*_models(kind)]
+    sections = [
+        name for name, kind in kinds.items() if get_origin(kind) is not list and [*_models(kind)]
     ]
-    named = [(*table, word), (*table, other), tuple(other.split("."))]
-    elsewhere = [(word,), *((name, word) for name in tables)]
+    named = [(*section, word), (*section, other), tuple(other.split("."))]
+    elsewhere = [(word,), *((name, word) for name in sections)]
 
-    def exists(way: KeyPath) -> bool:
-        owner = locate(root, tree, way)[1]
-        return way != where and owner is not None and way[-1] in owner.model_fields
+    def exists(candidate: KeyPath) -> bool:
+        owner = locate(root, tree, candidate)[1]
+        return candidate != path and owner is not None and candidate[-1] in owner.model_fields
 
-    if found := next(filter(exists, named), None):
-        return found, remark
-    same = [way for way in elsewhere if exists(way)]
+    if match := next(filter(exists, named), None):
+        return match, note
+    same = [candidate for candidate in elsewhere if exists(candidate)]
     return (same[0], "") if len(same) == 1 else None
 
 
 def _other_key(
-    where: KeyPath, owner: type[BaseModel] | None, root: type[BaseModel], tree: Tree, origin: str
+    path: KeyPath, owner: type[BaseModel] | None, root: type[BaseModel], tree: Tree, origin: str
 ) -> str:
-    """The end of a message about a key that there is not."""
-    *table, name = where
-    if name in TOLD_TO_THE_LAUNCHER and root.__name__ == "Run":
+    """Return the hint that follows "unknown key" in a message."""
+    *section, name = path
+    if name in TOLD_TO_THE_LAUNCHER and root.__name__ == "Run":  # not in a site profile
         return ": the launcher says how many there are, as in mpirun -n 4; each rank takes one GPU"
     if "." in shortened(str(name)).strip("."):
         outer, _, inner = shortened(str(name)).partition(".")
         return f'; did you mean {{"{outer}": {{"{inner}": ...}}}}?'
-    if not (meant := key_meant(where, root, tree)):
+    if not (match := key_meant(path, root, tree)):
         return nearest(name, sorted(owner.model_fields) if owner else [])
-    way, remark = meant
-    hint = f'"{way[-1]}"'
-    if list(way[:-1]) != table:
-        place = f"in [{way[0]}]" if way[1:] else "above all tables"
-        hint = f'"{".".join(map(str, way))}"' if origin == "--set" else f"{hint} {place}"
-    return f"; did you mean {hint}?" + (f" It is {remark}" if remark else "")
+    suggested, note = match
+    hint = f'"{suggested[-1]}"'
+    if list(suggested[:-1]) != section:
+        place = f"in [{suggested[0]}]" if suggested[1:] else "above all tables"
+        hint = f'"{".".join(map(str, suggested))}"' if origin == "--set" else f"{hint} {place}"
+    return f"; did you mean {hint}?" + (f" It is {note}" if note else "")
 
 
-def _with_line(origin: str, where: KeyPath) -> str:
-    """The layer that set a key, with its line where that is a file."""
+def _with_line(origin: str, path: KeyPath) -> str:
+    """Return the name of the layer that set a key, with the line number if it is a file."""
+    aliases = [(alias, *path[1:]) for alias, name in SECTION_ALIASES.items() if name in path[:1]]
     with suppress(OSError, ConfigError):  # a pipe cannot be read a second time
-        if Path(origin).is_file() and (line := line_of(text_of(Path(origin)), where)):
-            return f"{origin}, line {line}"
+        for spelling in (path, *aliases):
+            if Path(origin).is_file() and (line := line_of(text_of(Path(origin)), spelling)):
+                return f"{origin}, line {line}"
     return origin
 
 
-def _rule(error: Any, given: Any, message: str) -> str:
-    """What a value must be, and how to write this one where that is clear."""
+def _rule(error: Any, value: Any, message: str) -> str:
+    """Describe what a value must be, and how to correct this one if that is clear."""
     kind = error["type"]
     rule = _RULES.get(kind) or message.replace("Input should", "must", 1)
     if kind == "string_pattern_mismatch":
         if not error["ctx"]["pattern"].startswith(PATTERN):
             return "has a character that is not allowed here"
-        spelling = _as_function(str(given))
+        spelling = _as_function(str(value))
         rule = 'must name a function of yours, as "module:function"'
         return f'{rule}; write "{spelling}"' if spelling else rule
-    text = str(given).strip().casefold() if isinstance(given, str) else ""
-    better: Any = None
+    text = str(value).strip().casefold() if isinstance(value, str) else ""
+    corrected: Any = None
     with suppress(ValueError, OverflowError):
-        if kind == "int_type" and (text or isinstance(given, float)):
-            number = float(text or given)
-            better = int(number) if number == int(number) else None
+        if kind == "int_type" and (text or isinstance(value, float)):
+            number = float(text or value)
+            corrected = int(number) if number == int(number) else None
         elif kind == "float_type" and text:
-            better = float(text.replace(",", "."))
+            corrected = float(text.replace(",", "."))
         elif kind == "bool_type" and text in ("true", "yes", "on", "false", "no", "off"):
-            better = text in ("true", "yes", "on")
-        elif kind == "list_type" and not isinstance(given, str | dict):
-            better = [given]
-    return rule if better is None else f"{rule}; write {toml_value(better)}"
+            corrected = text in ("true", "yes", "on")
+        elif kind == "list_type" and not isinstance(value, str | dict):
+            corrected = [value]
+    return rule if corrected is None else f"{rule}; write {toml_value(corrected)}"
 
 
 def _shown(value: Any) -> str:
@@ -250,7 +258,7 @@ def _shown(value: Any) -> str:
 def locate(
     root: type[BaseModel], tree: Tree, loc: Sequence[str | int]
 ) -> tuple[KeyPath, type[BaseModel] | None]:
-    """The key path of a pydantic location, and the model that owns its key."""
+    """Convert a pydantic error location to a key path and the model that owns the key."""
     owner: type[BaseModel] | None = root
     models: list[type[BaseModel]] = []
     node: Any = tree
@@ -275,7 +283,7 @@ def locate(
 
 
 def _tag(model: type[BaseModel]) -> str:
-    """The `kind` by which a member of a union is chosen."""
+    """Return the `kind` that selects this pydantic model in a union of sections."""
     field = model.model_fields.get("kind")
     if field is None:
         return ""
@@ -283,6 +291,7 @@ def _tag(model: type[BaseModel]) -> str:
 
 
 def _models(annotation: Any) -> Iterator[type[BaseModel]]:
+    """Yield the pydantic models that a type annotation contains, at any depth."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         yield annotation
     for part in getattr(annotation, "__args__", ()):

@@ -1,4 +1,4 @@
-"""The example configurations that come with the package, each as one self-contained file."""
+"""List the packaged example configurations, and print each as one self-contained file."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from hpctrain.config.toml_read import parse, text_of
 from hpctrain.errors import ConfigError, UsageError
 
 FOLDER = Path(__file__).with_name("examples")
-"""In the repository, a link to configs/."""
+"""The directory of the example files; in the repository, a link to configs/."""
 
 
 @dataclass
 class _Section:
-    """The text of one table. Its heading and each key carry the comment lines above them."""
+    """The source text of one TOML section; its heading and keys include their comment lines."""
 
     name: str
     heading: str
     repeated: bool = False
-    """Whether it is one of a list of tables, such as [[sync]]."""
+    """True for an entry of an array of tables, such as [[sync]]."""
     keys: dict[str, str] = field(default_factory=dict)
 
 
@@ -34,9 +34,9 @@ def examples() -> dict[str, Path]:
     return dict(sorted((path.stem, path) for path in FOLDER.glob("*.toml")))
 
 
-def example_name(given: str) -> str:
-    """Return the name of an example that may be given as its file, such as configs/a.toml."""
-    return Path(given).name.removesuffix(".toml")
+def example_name(name_or_path: str) -> str:
+    """Return an example's name from either its name or its path, such as configs/a.toml."""
+    return Path(name_or_path).name.removesuffix(".toml")
 
 
 def summary(path: Path) -> str:
@@ -53,8 +53,8 @@ def example_text(name: str) -> str:
     """
     path = examples().get(example_name(name))
     if path is None:
-        near = get_close_matches(example_name(name), examples(), n=1)
-        suggestion = f"; did you mean {near[0]}?" if near else ""
+        matches = get_close_matches(example_name(name), examples(), n=1)
+        suggestion = f"; did you mean {matches[0]}?" if matches else ""
         raise UsageError(
             f"there is no example {name}{suggestion} (`hpctrain config --example` lists them)"
         )
@@ -67,8 +67,8 @@ def example_text(name: str) -> str:
         for part in filter(None, section.name.split(".")):
             table = table.get(part) if isinstance(table, dict) else table
         if table is not None:
-            kept = [text for key, text in section.keys.items() if section.repeated or key in table]
-            blocks.append("\n".join(filter(None, [section.heading, *kept])))
+            lines = [text for key, text in section.keys.items() if section.repeated or key in table]
+            blocks.append("\n".join(filter(None, [section.heading, *lines])))
     return "\n\n".join(filter(None, ["\n".join(introduction), *blocks])) + "\n"
 
 
@@ -76,16 +76,16 @@ def _with_base(path: Path) -> tuple[list[str], list[_Section]]:
     """Return the opening comments and the sections of a file and all its bases."""
     text = text_of(path)
     introduction = _introduction(text)
-    own = list(_sections(text.splitlines()[len(introduction) :]))
+    file_sections = list(_sections(text.splitlines()[len(introduction) :]))
     base = parse(text, str(path)).get("base")
     if base is None:
-        return introduction, own
+        return introduction, file_sections
     base_introduction, sections = _with_base(path.parent / base)
     introduction += ["#", f"# The settings of {Path(base).stem} are included:", *base_introduction]
-    replaced = {section.name for section in own if section.repeated}
+    replaced = {section.name for section in file_sections if section.repeated}
     sections = [section for section in sections if section.name not in replaced]
     inherited = {section.name: section for section in sections}
-    for section in own:
+    for section in file_sections:
         if earlier := inherited.get(section.name):
             earlier.heading = section.heading if "#" in section.heading else earlier.heading
             earlier.keys |= section.keys
@@ -99,7 +99,7 @@ def _introduction(text: str) -> list[str]:
 
 
 def _sections(lines: list[str]) -> Iterator[_Section]:
-    """Split valid TOML into its tables, beginning with the keys outside of any table."""
+    """Split valid TOML text into its sections, beginning with the top-level keys."""
     section, pending = _Section("", ""), []
     for line in filter(str.strip, lines):
         pending.append(line)

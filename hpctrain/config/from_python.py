@@ -1,4 +1,4 @@
-"""The tables of a dictionary as TOML can hold them, since a run writes down what it was given."""
+"""Convert a configuration dictionary to values that a run can save in its config.toml."""
 
 from __future__ import annotations
 
@@ -17,48 +17,50 @@ _PLAIN = (bool, int, float, str, date, time, Table, type(None))
 
 
 def as_toml(value: Any, key: str = "") -> Any:
-    """Functions and classes as "module:name", tuples and arrays as lists. Local.
+    """Convert functions and classes to "module:name", and tuples and arrays to lists. Local.
 
     Args:
-        value: What a program gave.
-        key: Where it stands, for messages; "" for all tables.
+        value: A configuration dictionary, or a value inside one.
+        key: The value's dotted key, for messages; "" for the entire configuration.
 
     Raises:
-        ConfigError: an object that nothing could be written down for; says what to give instead.
+        ConfigError: An object cannot be written as TOML; the message says what to give instead.
     """
     if isinstance(value, _PLAIN):
         return value
     if isinstance(value, Mapping):
-        return {str(name): as_toml(one, f"{key}.{name}".strip(".")) for name, one in value.items()}
+        return {
+            str(name): as_toml(item, f"{key}.{name}".strip(".")) for name, item in value.items()
+        }
     if isinstance(value, list | tuple):
-        return [as_toml(one, f"{key}.{place}") for place, one in enumerate(value)]
+        return [as_toml(item, f"{key}.{i}") for i, item in enumerate(value)]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
-    of_args = ".args." in key
-    if getattr(value, "ndim", None) == 0 or (hasattr(value, "tolist") and not of_args):
+    in_args = ".args." in key
+    if getattr(value, "ndim", None) == 0 or (hasattr(value, "tolist") and not in_args):
         return value.tolist()
     if f"{type(value).__module__}.{type(value).__name__}" in ("torch.dtype", "torch.device"):
         return str(value).removeprefix("torch.")
-    makes = inspect.isroutine(value) or isinstance(value, type | functools.partial)
-    if makes and not of_args:
+    factory = inspect.isroutine(value) or isinstance(value, type | functools.partial)
+    if factory and not in_args:
         return _name_of(value, key)
-    what = _called(value) if makes else f"an object of the class {type(value).__name__}"
-    if of_args:
+    label = _called(value) if factory else f"an object of the class {type(value).__name__}"
+    if in_args:
         raise ConfigError(
-            f"{_where(key)} is {what}. A run writes its settings into config.toml, which holds "
+            f"{_where(key)} is {label}. A run writes its settings into config.toml, which holds "
             "numbers, texts and lists: give one of these, and let your function choose by it"
         )
     raise ConfigError(
-        f'{_where(key)} is {what}. Give a function that returns it, as {{"kind": make}}: each '
-        "rank makes its own, and a run that goes on later makes it again"
+        f'{_where(key)} is {label}. Give a function that returns it, as {{"kind": make}}: each '
+        "rank makes its own, and a resumed run makes it again"
     )
 
 
 def _name_of(value: Any, key: str) -> str:
-    """Its "module:name", by which the same object is found again.
+    """Return the "module:name" under which a function or class can be imported again.
 
     Raises:
-        ConfigError: there is none, as for a function inside another one.
+        ConfigError: It has no such name, like a lambda or a nested function.
     """
     module, name = getattr(value, "__module__", None), getattr(value, "__name__", "")
     if inspect.ismethod(value) and inspect.isclass(value.__self__):  # such as from_pretrained
@@ -71,8 +73,8 @@ def _name_of(value: Any, key: str) -> str:
             "dictionary again"
         )
     raise ConfigError(
-        f"{_where(key)} is {_called(value)}. A run writes down the name of its function, to find "
-        "it again when it goes on: define it with def, outside of other functions and classes; "
+        f"{_where(key)} is {_called(value)}. A run saves the name of its function, to import it "
+        "again on resume: define it with def, outside of other functions and classes; "
         "arguments of its own go into args"
     )
 
@@ -82,6 +84,6 @@ def _where(key: str) -> str:
 
 
 def _called(value: Any) -> str:
-    """What to call a function in a message."""
+    """Return a readable name of a function for an error message."""
     name = str(getattr(value, "__qualname__", "a functools.partial"))
     return "a lambda" if name.endswith("<lambda>") else name.replace("<locals>.", "")

@@ -1,4 +1,4 @@
-"""What other programs call the keys and values of a configuration."""
+"""Other frameworks' names for configuration keys and values, used for "did you mean" hints."""
 
 from __future__ import annotations
 
@@ -56,11 +56,12 @@ KEYS = {
     "log_every_n_steps": "record.every_steps",
     "logging_steps": "record.every_steps",
 }
-"""Their name, in one table or in any -> the key here, and what is different about it."""
+"""Maps a foreign key, with or without its section, to hpctrain's key and an optional ": note"."""
 TOLD_TO_THE_LAUNCHER = {
     "gpus", "devices", "num_gpus", "n_gpus", "nodes", "num_nodes", "ranks", "world_size",
     "num_processes", "nproc_per_node",
 }  # fmt: skip
+"""Foreign keys for the number of processes or GPUs, which the MPI launcher sets instead."""
 VALUES = {
     "gpu": "cuda",
     "16-mixed": "bfloat16",
@@ -89,5 +90,7 @@ VALUES = {
     "hdf5": "arrays",
     "allreduce": "dense",
     "ddp": "dense",
+    "diloco": 'average: DiLoCo is that with outer = {kind = "nesterov", lr = 0.7, momentum = 0.9}',
+    **dict.fromkeys(("local_sgd", "local-sgd", "localsgd"), "average: That is local SGD"),
 }
-"""Their word -> ours, where the nearest by letters would mislead."""
+"""Maps a foreign value to hpctrain's and an optional ": note", where spelling would mislead."""

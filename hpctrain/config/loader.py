@@ -1,8 +1,8 @@
-"""From TOML to a validated `Run`, with the origin of every value and errors that name the place.
+"""Load a run configuration: merge its layers, validate it, and track each value's origin.
 
-Layers, later ones winning: defaults < base < file < --set. A layer that changes a table's `kind`
-replaces that table of the layers below, because their keys belong to another method; a layer that
-gives one of several alternative keys (`ALTERNATIVES`) takes the others away.
+Later layers win: defaults < base < file < --set. A layer that changes a section's `kind` replaces
+that section of the earlier layers, because their keys belong to another method. A layer that gives
+one of several mutually exclusive keys removes the others.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import difflib
 import importlib.resources
 import os
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from hpctrain.config.aliases import add_aliases_to_schema, canonical_key, resolve_aliases
 from hpctrain.config.error_messages import KeyPath, Tree, explain_all, locate
 from hpctrain.config.from_python import as_toml
 from hpctrain.config.run_config import OF_A_RUN, Run
@@ -26,25 +26,18 @@ from hpctrain.config.schema_docs import describe
 from hpctrain.config.size_limits import (
     MAX_BASE_FILES,
     MAX_SET_CHARACTERS,
-    TOO_DEEP,
-    require_short_keys,
     require_within_limits,
     shortened,
 )
-from hpctrain.config.toml_read import parse, text_of
+from hpctrain.config.toml_read import parse, parse_override_value, text_of
 from hpctrain.config.toml_write import toml_value
 from hpctrain.errors import ConfigError, require_format
 from hpctrain.runs.file_formats import FORMATS, signed_format
 from hpctrain.runs.legacy_config import drop_old_defaults
 from hpctrain.runs.run_names import name_for
 
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
-
 EMBEDDED = "digits.toml"
-"""The packaged configuration of a run without a CONFIG argument."""
+"""The packaged configuration that is used when no CONFIG argument is given."""
 _PATH_MAX = 4096
 
 ALTERNATIVES: dict[KeyPath, tuple[str, ...]] = {
@@ -52,16 +45,14 @@ ALTERNATIVES: dict[KeyPath, tuple[str, ...]] = {
     ("lr",): ("warmup_epochs", "warmup_samples"),
     ("data",): ("test", "test_fraction"),
 }
-"""Keys of a table of which a run has one."""
+"""For each section, the mutually exclusive keys of which a run has only one."""
 ONE_SET_OF_KEYS: tuple[KeyPath, ...] = (("lr",),)
-"""Tables whose kinds have the same keys: they stay where a later layer takes another kind."""
-RENAMED = {("train", "autocast"): ("precision", {"off": "float32"})}
-"""Keys of release 0.1.0: what they are called now, and values that are called otherwise."""
+"""Sections whose kinds all have the same keys, which are kept if a later layer changes the kind."""
 
 
 @dataclass(frozen=True)
 class Loaded:
-    """A validated run, the merged TOML tree, and where each value came from."""
+    """A validated run configuration, its merged TOML tree, and the origin of each value."""
 
     run: Run
     tree: Tree
@@ -70,10 +61,9 @@ class Loaded:
     overrides: Sequence[str] = ()
 
     def rows(self) -> Iterator[tuple[str, str, str]]:
-        """(dotted key, TOML value, origin) of every resolved value, in table order."""
+        """Yield (dotted key, TOML value, origin) for every resolved setting, in section order."""
         for path, value in _leaves(self.run.model_dump(mode="python", exclude_none=True)):
-            origin = self._origin(path)
-            yield ".".join(str(p) for p in path), toml_value(value), origin
+            yield ".".join(map(str, path)), toml_value(value), self._origin(path)
 
     def _origin(self, path: KeyPath) -> str:
         for end in range(len(path), 0, -1):
@@ -86,101 +76,108 @@ def load(source: str | os.PathLike[str] | None, overrides: Sequence[str] = ()) -
     """Read, merge and validate a configuration. Local; touches neither MPI nor data.
 
     Args:
-        source: A TOML file; None for the embedded digits run.
-        overrides: `table.key=value` texts, value in TOML syntax or a bare word.
+        source: A TOML file; None for the built-in digits run.
+        overrides: `section.key=value` strings; the value is in TOML syntax or a bare word.
 
     Raises:
-        ConfigError: With file, table, key, what is allowed and the nearest name.
+        ConfigError: The message names file, section, key, allowed values and the nearest name.
     """
     tree, origins, label = merged(source, overrides)
-    typed: dict[KeyPath, str] = {
-        tuple(part.strip() for part in key.split(".")): text.strip()
+    raw_overrides: dict[KeyPath, str] = {
+        canonical_key(key): text.strip()
         for key, _, text in (override.partition("=") for override in overrides)
     }
     path = Path(source or "")
-    of_a_run = path.name == "config.toml" and path.with_name("env.json").is_file()
-    run = validate(tree, label, origins, typed, of_a_run=of_a_run)
+    is_saved = path.name == "config.toml" and path.with_name("env.json").is_file()
+    run = validate(tree, label, origins, raw_overrides, of_a_run=is_saved)
     return Loaded(run, tree, origins, label, overrides)
 
 
 def merged(
     source: str | os.PathLike[str] | None, overrides: Sequence[str] = ()
 ) -> tuple[Tree, dict[KeyPath, str], str]:
-    """What all layers come to, not validated; which one set each key; the source's name. Local.
+    """Merge a file, its bases and the overrides, without validating the result. Local.
+
+    Returns:
+        The merged tree, the layer that set each key, and the source's name.
 
     Raises:
-        ConfigError: A file cannot be read, or an override is none.
+        ConfigError: A file cannot be read, or an override is malformed.
     """
     if source is None:
         text = importlib.resources.files("hpctrain").joinpath(EMBEDDED).read_text("utf-8")
-        label, layers = f"embedded {EMBEDDED}", [(f"embedded {EMBEDDED}", parse(text, EMBEDDED))]
-        stem = Path(EMBEDDED).stem
+        label = f"embedded {EMBEDDED}"
+        layers = [(label, parse(text, EMBEDDED))]
     else:
         label, layers = str(source), _read_layers(Path(source), [])
-        stem = Path(source).stem
     if overrides:
         layers.append(("--set", parse_overrides(overrides)))
     tree: Tree = {}
     origins: dict[KeyPath, str] = {}
     for layer_name, layer in layers:
-        _merge(tree, _with_new_names(layer), (), layer_name, origins)
+        _merge(tree, resolve_aliases(layer, layer_name), (), layer_name, origins)
     if "name" not in tree:
-        tree["name"] = name_for(stem)
+        tree["name"] = name_for(Path(EMBEDDED if source is None else source).stem)
     return tree, origins, label
 
 
-def from_mapping(given: Mapping[str, Any]) -> Loaded:
-    """Validate a dictionary, as `hpctrain.train({...})` takes it, with functions in it. Local.
+def from_mapping(mapping: Mapping[str, Any]) -> Loaded:
+    """Validate a configuration dictionary, as `hpctrain.train({...})` takes it. Local.
+
+    It may contain functions and classes.
 
     Raises:
-        ConfigError: As `load`.
+        ConfigError: The message names section, key, allowed values and the nearest name.
     """
-    require_within_limits(given, "the given dictionary")
-    tree = _with_new_names(as_toml(given))
-    return Loaded(validate(tree, "the given dictionary", {}), tree, {}, "the given dictionary")
+    label = "the given dictionary"
+    require_within_limits(mapping, label)
+    tree = resolve_aliases(as_toml(mapping), label)
+    return Loaded(validate(tree, label, {}), tree, {}, label)
 
 
 def validate(
     tree: Tree,
     label: str,
     origins: dict[KeyPath, str],
-    typed: Mapping[KeyPath, str] = MappingProxyType({}),
+    raw_overrides: Mapping[KeyPath, str] = MappingProxyType({}),
     *,
     of_a_run: bool = False,
 ) -> Run:
-    """The tree as a `Run`. Local.
+    """Validate a merged configuration tree, and return it as a `Run`. Local.
 
     Args:
-        tree: What all layers come to.
+        tree: The merged layers.
         label: The configuration's name.
         origins: The layer that set each key.
-        typed: What --set gave, letter by letter: a key for text takes it, as in name=4711.
-        of_a_run: Whether a run folder keeps these settings: an older release may have allowed more.
+        raw_overrides: The unparsed --set values, used for string keys as in name=4711.
+        is_saved: True for a run directory's saved settings; an older release may have allowed more.
 
     Raises:
-        ConfigError: One line per mistake: file, table, key, what is allowed, nearest name.
+        ConfigError: One line per error, with file, section, key, allowed values and nearest name.
     """
     try:
         return Run.model_validate(tree, context={OF_A_RUN: of_a_run})
     except ValidationError as error:
-        wrong = [(e["type"], locate(Run, tree, e["loc"])[0]) for e in error.errors()]
-        texts = [where for kind, where in wrong if kind == "string_type" and where in typed]
-        for where in texts:
-            table: Any = tree
-            for key in where[:-1]:
-                table = table[key]
-            table[where[-1]] = typed[where]
-        if texts:
+        errors = [(e["type"], locate(Run, tree, e["loc"])[0]) for e in error.errors()]
+        string_paths = [
+            path for kind, path in errors if kind == "string_type" and path in raw_overrides
+        ]
+        for path in string_paths:
+            section: Any = tree
+            for key in path[:-1]:
+                section = section[key]
+            section[path[-1]] = raw_overrides[path]
+        if string_paths:
             return validate(tree, label, origins, of_a_run=of_a_run)
         raise ConfigError(explain_all(error, Run, tree, label, origins)) from None
 
 
 def parse_overrides(overrides: Sequence[str]) -> Tree:
-    """`table.key=value` texts as one tree. Local.
+    """Parse `section.key=value` strings from `--set` into one configuration tree. Local.
 
     Raises:
-        ConfigError: A text is not of that form or is beyond a limit, or one key is given below a
-            plain value.
+        ConfigError: A string is malformed or exceeds a limit, or a key is given below a plain
+            value.
     """
     tree: Tree = {}
     for text in overrides:
@@ -191,10 +188,10 @@ def parse_overrides(overrides: Sequence[str]) -> Tree:
                 "value into the configuration file"
             )
         key, equals, raw = text.partition("=")
-        parts = [part.strip() for part in key.split(".")]
+        parts = canonical_key(key)
         if not equals or not all(parts):
             raise ConfigError(f'{label}: write table.key=value, as in "--set lr.base=0.1"')
-        value = _override_value(raw.strip(), label)
+        value = parse_override_value(raw.strip(), label)
         require_within_limits(value, label, len(parts))
         node = tree
         for part in parts[:-1]:
@@ -206,34 +203,21 @@ def parse_overrides(overrides: Sequence[str]) -> Tree:
 
 
 def file_schema() -> dict[str, Any]:
-    """JSON schema of a configuration file: the tables of `Run`, and `base`. Local."""
+    """Return the JSON schema of a configuration file, including `base` and the aliases. Local."""
     schema = Run.model_json_schema()
     describe(schema, Run)
     base = {"type": "string", "description": "Another file whose values this one starts from."}
     schema["properties"] = {"base": base, **schema["properties"]}
     schema.pop("required", None)
-    for (table, old), (new, values) in RENAMED.items():
-        name = schema["properties"][table]["$ref"].rpartition("/")[2]
-        keys = schema["$defs"][name]["properties"]
-        allowed = [*values, *(value for value in keys[new]["enum"] if value not in values.values())]
-        keys[old] = {"enum": allowed, "deprecated": True, "description": f"Now `{new}`."}
+    add_aliases_to_schema(schema)
     return schema
 
 
-def _override_value(raw: str, label: str) -> Any:
-    require_short_keys(raw, label)
-    try:
-        return tomllib.loads(f"value = {raw}")["value"]
-    except RecursionError:
-        raise ConfigError(f"{label}: {TOO_DEEP}") from None
-    except ValueError:
-        return raw
-
-
-def _read_layers(path: Path, above: list[Path]) -> list[tuple[str, Tree]]:
-    if len(above) > MAX_BASE_FILES:
+def _read_layers(path: Path, includers: list[Path]) -> list[tuple[str, Tree]]:
+    """Return (name, tree) for a file and its chain of `base` files, the deepest base first."""
+    if len(includers) > MAX_BASE_FILES:
         raise ConfigError(
-            f"{above[0]}: its chain of base files is longer than {MAX_BASE_FILES}, the limit; "
+            f"{includers[0]}: its chain of base files is longer than {MAX_BASE_FILES}, the limit; "
             "merge some of them"
         )
     try:
@@ -242,21 +226,23 @@ def _read_layers(path: Path, above: list[Path]) -> list[tuple[str, Tree]]:
     except ValueError as error:  # a NUL, or a character that the locale cannot encode
         raise ConfigError(f"{path}: cannot be used as a file name here: {error}") from None
     if path.suffix in (".py", ".yaml", ".yml", ".json"):
-        own = "`mpirun -n 4 python ...` and `hpctrain submit ... -- python ...` start your program"
+        advice = (
+            "`mpirun -n 4 python ...` and `hpctrain submit ... -- python ...` start your program"
+        )
         raise ConfigError(
             f"{path}: a configuration is a TOML file; `hpctrain config > my.toml` writes one"
-            + (f". {own}" if path.suffix == ".py" else "")
+            + (f". {advice}" if path.suffix == ".py" else "")
         )
-    if resolved in above:
-        chain = " -> ".join(str(p.name) for p in [*above, resolved])
+    if resolved in includers:
+        chain = " -> ".join(str(p.name) for p in [*includers, resolved])
         raise ConfigError(f"{path}: base files form a circle: {chain}")
     try:
         text = text_of(path)
     except FileNotFoundError:
-        wanted = f" (base of {above[-1].name})" if above else ""
-        near = difflib.get_close_matches(path.name, _neighbours(path), n=1)
-        hint = f"; did you mean {path.parent / near[0]}?" if near else ""
-        raise ConfigError(f"{path}: no such file{wanted}{hint}") from None
+        context = f" (base of {includers[-1].name})" if includers else ""
+        matches = difflib.get_close_matches(path.name, _neighbours(path), n=1)
+        hint = f"; did you mean {path.parent / matches[0]}?" if matches else ""
+        raise ConfigError(f"{path}: no such file{context}{hint}") from None
     require_format(signed_format(text), FORMATS["config.toml"], path)
     tree = parse(text, str(path))
     drop_old_defaults(path, text, tree)
@@ -265,10 +251,8 @@ def _read_layers(path: Path, above: list[Path]) -> list[tuple[str, Tree]]:
         return [(str(path), tree)]
     if not isinstance(base, str) or "\0" in base or len(base) > _PATH_MAX:
         raise ConfigError(f'{path}: base must be one file name, as in base = "common.toml"')
-    return [
-        *_read_layers(path.parent / os.path.expanduser(base), [*above, resolved]),
-        (str(path), tree),
-    ]
+    base_layers = _read_layers(path.parent / os.path.expanduser(base), [*includers, resolved])
+    return [*base_layers, (str(path), tree)]
 
 
 def _neighbours(path: Path) -> list[str]:
@@ -278,25 +262,17 @@ def _neighbours(path: Path) -> list[str]:
         return []
 
 
-def _with_new_names(layer: Tree) -> Tree:
-    for (table, old), (new, values) in RENAMED.items():
-        keys = layer.get(table)
-        if isinstance(keys, dict) and old in keys:
-            given = keys[old]
-            renamed = {new: values.get(given, given) if isinstance(given, str) else given}
-            rest = {key: value for key, value in keys.items() if key != old}
-            layer = layer | {table: renamed | rest}
-    return layer
-
-
-def _merge(tree: Tree, layer: Tree, at: KeyPath, name: str, origins: dict[KeyPath, str]) -> None:
-    alternatives = ALTERNATIVES.get(at, ())
+def _merge(
+    tree: Tree, layer: Tree, prefix: KeyPath, name: str, origins: dict[KeyPath, str]
+) -> None:
+    """Merge one layer into the tree in place, and record it as the origin of its keys."""
+    alternatives = ALTERNATIVES.get(prefix, ())
     if any(key in layer for key in alternatives):
         for key in alternatives:
             tree.pop(key, None)
-            origins.pop((*at, key), None)
+            origins.pop((*prefix, key), None)
     for key, value in layer.items():
-        path = (*at, key)
+        path = (*prefix, key)
         old = tree.get(key)
         if isinstance(value, dict) and isinstance(old, dict):
             other_kind = "kind" in value and "kind" in old and value["kind"] != old["kind"]
@@ -313,9 +289,9 @@ def _merge(tree: Tree, layer: Tree, at: KeyPath, name: str, origins: dict[KeyPat
             origins[path] = name
 
 
-def _leaves(tree: Any, at: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
-    if isinstance(tree, dict) and (tree or not at):
+def _leaves(tree: Any, prefix: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
+    if isinstance(tree, dict) and (tree or not prefix):
         for key, value in tree.items():
-            yield from _leaves(value, (*at, key))
+            yield from _leaves(value, (*prefix, key))
     else:
-        yield at, tree
+        yield prefix, tree

@@ -1,4 +1,4 @@
-"""What a run was trained with; a complete one answers for nothing else. No MPI."""
+"""Check a new configuration against the one that an existing run was trained with. No MPI."""
 
 from __future__ import annotations
 
@@ -20,61 +20,59 @@ _SHAPE_THE_MODEL = {
     "seed", "data", "model", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
 }  # fmt: skip
 _LENGTH = {"train.epochs", "train.samples", "train.steps", "train.budget"}
-_FOUND = (
-    "data.mean",
-    "data.std",
-    "data.target_mean",
-    "data.target_std",
-    "data.classes",
-    "data.words",
+_FOUND = tuple(
+    f"data.{key}" for key in ("mean", "std", "target_mean", "target_std", "classes", "words")
 )
-"""What a run finds in its data, and writes down, where it is not given."""
+"""Keys that a run infers from its data and saves, unless the configuration gives them."""
 
 
 def config_of(run: Path) -> Path | None:
-    """The configuration that a run was started with; None where there is none. Local."""
+    """Return the path of a run directory's config.toml, or None if it has none. Local."""
     config = run / "config.toml"
     return config if config.is_file() else None
 
 
-def trained_with(run: Path, told: str) -> Run | None:
-    """The settings behind a checkpoint; None where they are not known. Local.
+def trained_with(run: Path, config_toml: str) -> Run | None:
+    """Return the configuration that a checkpoint was trained with; None if unknown. Local.
 
     Args:
-        run: The folder of its run.
-        told: The configuration that the checkpoint names, as TOML; "": the run's own counts.
+        run: The checkpoint's run directory.
+        config_toml: The configuration stored in the checkpoint; if "", the run's file is read.
     """
     try:
-        if told:
-            return validate(parse(told, "the checkpoint"), "the checkpoint", {}, of_a_run=True)
+        if config_toml:
+            return validate(
+                parse(config_toml, "the checkpoint"), "the checkpoint", {}, of_a_run=True
+            )
         return load(run / "config.toml").run
     except (FileNotFoundError, ConfigError):
         return None
 
 
 def as_begun(run: Run, folder: Path) -> Run:
-    """The run with the same classes and categories as when it began in this folder. Local.
+    """Return the configuration with the classes and categories that the run started with. Local.
 
-    hpctrain 0.1.0 took every folder of images for one, and had no key that says so. Up to 0.2.0, a
-    text with a decomposed accent was a category of its own in a table, and was sorted as written.
+    hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
+    0.2.0, a string with a decomposed accent was a separate category in tabular data, and was sorted
+    as written.
     """
     if run.data.kind not in ("images", "table"):
         return run
     try:
-        begun = parse(text_of(folder / "config.toml"), str(folder)).get("data")
+        saved = parse(text_of(folder / "config.toml"), str(folder)).get("data")
     except (FileNotFoundError, ConfigError):
         return run
-    if not isinstance(begun, dict):
+    if not isinstance(saved, dict):
         return run
-    kept: dict[str, Any] = {}
+    updates: dict[str, Any] = {}
     if run.data.kind == "images":
-        if begun.get("every_folder", begun.get("kind") == "images"):
-            kept["every_folder"] = True
+        if saved.get("every_folder", saved.get("kind") == "images"):
+            updates["every_folder"] = True
     else:
         for key in ("words", "classes"):
-            if not getattr(run.data, key) and _has_decomposed_text(begun.get(key)):
-                kept[key] = begun[key]
-    return run.model_copy(update={"data": run.data.model_copy(update=kept)}) if kept else run
+            if not getattr(run.data, key) and _has_decomposed_text(saved.get(key)):
+                updates[key] = saved[key]
+    return run.model_copy(update={"data": run.data.model_copy(update=updates)}) if updates else run
 
 
 def _has_decomposed_text(value: object) -> bool:
@@ -83,52 +81,52 @@ def _has_decomposed_text(value: object) -> bool:
     return isinstance(value, str) and not is_normalized("NFC", value)
 
 
-def require_same_settings(run: Path, wanted: Loaded) -> bool:
-    """Whether the run in this folder is complete, so that nothing is left to train. Local.
+def require_same_settings(run: Path, requested: Loaded) -> bool:
+    """Return True if the run in this directory is complete with these settings. Local.
 
-    A run that is given a greater length than it has goes on, with whatever settings.
+    A run whose training length is increased is not complete: it resumes, whatever its settings.
 
     Raises:
-        UsageError: the run in this folder is complete and was trained otherwise; names the keys.
+        UsageError: The run is complete but was trained with other settings; names the keys.
     """
     status = read_status(run)
     if status is None or status.state != "complete":
         return False
     try:
         trained = load(run / "config.toml")
-    except (FileNotFoundError, ConfigError):  # a loop of one's own has none
+    except (FileNotFoundError, ConfigError):  # a custom training loop has no config.toml
         return True
-    changed = changes(trained.run, wanted.run)
-    if _LENGTH.intersection(one.key for one in changed) and not _reached(status, wanted.run.train):
+    changed = changes(trained.run, requested.run)
+    if _LENGTH.intersection(c.key for c in changed) and not _reached(status, requested.run.train):
         return False
     refuse_other_settings(run, changed)
     return True
 
 
 def refuse_other_settings(run: Path, changed: Sequence[Change]) -> None:
-    """Return where a run that has its whole length was trained with the wanted settings. Local.
+    """Raise if a complete run was trained with settings other than the requested ones. Local.
 
-    One of another release is not compared: its defaults may have been others.
+    A run of another release is not compared, since its defaults may have differed.
 
     Raises:
-        UsageError: it was trained otherwise; names the keys.
+        UsageError: Settings that affect the result differ; the message names the keys.
     """
-    other = [
-        f"{one.key} = {one.before}, not {one.after}"
-        for one in changed
-        if one.key.partition(".")[0] in _SHAPE_THE_MODEL
-        and not (one.key.startswith(_FOUND) and one.after == "unset")
+    conflicts = [
+        f"{change.key} = {change.before}, not {change.after}"
+        for change in changed
+        if change.key.partition(".")[0] in _SHAPE_THE_MODEL
+        and not (change.key.startswith(_FOUND) and change.after == "unset")
     ]
-    if other and text_of(run / "config.toml").startswith(signed("")):
+    if conflicts and text_of(run / "config.toml").startswith(signed("")):
         raise UsageError(
-            f"{run}: this run has its whole length, and was trained with {'; '.join(other)}. Give "
+            f"{run}: this run is complete, and was trained with {'; '.join(conflicts)}. Give "
             "another folder (--out) or name for a new run; with a greater length (train.epochs) "
-            "this one goes on"
+            "this one resumes"
         )
 
 
 def _reached(status: Status, length: Train) -> bool:
-    """Whether a run has as many steps, samples or epochs as it is asked for."""
+    """Return True if a run has made as many steps, samples or epochs as are requested."""
     if length.steps is not None:
         return status.step >= length.steps
     if length.samples is not None:

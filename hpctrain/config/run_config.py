@@ -1,4 +1,4 @@
-"""One training run as its tables: the model that every configuration is validated against."""
+"""The top-level pydantic model of a run configuration, with its cross-section checks."""
 
 from __future__ import annotations
 
@@ -21,25 +21,25 @@ from hpctrain.sync import Average, SyncConfig
 from hpctrain.transport.hierarchy import require_valid_groups
 
 OF_A_RUN = "of a run"
-"""In the validation's context: whether a run has begun with these settings, and keeps its rules."""
+"""Validation context key; True for a started run's settings, which skip the newer checks."""
 _EVALUATED = ("loss", "accuracy", "rmse")
 
 
-def _name(given: str) -> str:
-    if not given.strip() or "/" in given:
+def _name(name: str) -> str:
+    if not name.strip() or "/" in name:
         raise ValueError("names a folder below runs/; --out names one elsewhere")
-    return name_for(given)
+    return name_for(name)
 
 
 class Run(Table):
-    """One training run: a field per TOML table."""
+    """The configuration of one training run, with one field per TOML section."""
 
     name: Annotated[str, AfterValidator(_name)] = "run"
     """Names the run folder; by default the file's stem. A blank becomes "-". A name beyond ASCII or
     64 characters keeps its Latin letters and gains a hash: "Müller" becomes "Muller-HASH", a
     Cyrillic or Chinese name "run-HASH". `--out` takes any name as it is."""
     seed: int = Field(default=0, ge=0, lt=2**32)
-    """Of initial parameters, sample order, augmentation and dropout."""
+    """Seed of the initial parameters, sample order, augmentation and dropout."""
     data: DataConfig
     model: ModelConfig
     optimiser: OptimiserConfig = Sgd()
@@ -47,10 +47,10 @@ class Run(Table):
     batch: BatchConfig = Fixed(batch_global=128)
     exchange: ExchangeConfig = Dense()
     sync: list[SyncConfig] = []
-    """Rules that reconcile parameters, innermost scope first."""
+    """Methods that synchronize the parameters of model replicas, innermost scope first."""
     topology: TopologyConfig = TopologyConfig()
     regulariser: list[RegulariserConfig] = []
-    """What is added to the loss or the gradient; each kind once."""
+    """Regularizers that are added to the loss or the gradient; each kind at most once."""
     train: Train
     evaluate: Evaluate = Evaluate()
     checkpoint: CheckpointConfig = CheckpointConfig()
@@ -59,23 +59,26 @@ class Run(Table):
 
     @property
     def leaves_mean(self) -> bool:
-        """Whether every rank holds the mean gradient of a step after its exchange."""
+        """True if every rank holds the exact mean gradient after a step's gradient exchange."""
         return self.exchange.exact and not self.optimiser.sharded
 
     @property
     def needs_noise(self) -> bool:
-        """Whether the batch policy or the step size goes by measured gradients. Local."""
+        """True if the batch size policy or the learning rate uses measured gradient noise.
+
+        Local.
+        """
         return bool(self.batch.needs & {"noise", "epoch"}) or self.lr.kind == "adascale"
 
     @property
     def own_pace(self) -> bool:
-        """Whether [[sync]] rules let replicas make unequal numbers of steps. Local."""
+        """True if [[sync]] rules let replicas make different numbers of steps. Local."""
         return any(rule.own_pace for rule in self.sync)
 
     @model_validator(mode="before")
     @classmethod
     def _falls_with_its_budget(cls, tree: Any) -> Any:
-        """A run with train.budget has lr.schedule = "wsd", unless it says another."""
+        """Default lr.schedule to "wsd" (warmup, stable, decay) if train.budget is set."""
         match tree:
             case {"train": {"budget": _}, "lr": dict(lr)}:
                 return {**tree, "lr": {"schedule": "wsd"} | lr}
@@ -83,14 +86,15 @@ class Run(Table):
 
     @model_validator(mode="after")
     def _combinations(self, info: ValidationInfo) -> Run:
+        """Raise a `ValueError` if settings from different sections contradict each other."""
         self.exchange.require_fit(self.train, self.optimiser)
         self.lr.require_fit(self.train)
         self.model.require_fit_to(self.data)
         require_fit(self.regulariser, self.exchange.gives)
         if self.sync and self.exchange.scope == "world":
             raise ValueError(
-                "[[sync]] rules reconcile replicas, and an exchange over all ranks keeps one: set "
-                'exchange.kind = "none", or exchange.scope = "node", or drop the rules'
+                "[[sync]] rules synchronize replicas, and an exchange over all ranks keeps one: "
+                'set exchange.kind = "none", or exchange.scope = "node", or drop the rules'
             )
         if not self.sync and self.exchange.scope != "world":
             raise ValueError(
@@ -99,17 +103,17 @@ class Run(Table):
             )
         if len({rule.own_pace for rule in self.sync}) > 1:
             raise ValueError(
-                "some [[sync]] rules let ranks make unequal numbers of steps, and others meet "
-                "after so many steps of every rank: ranks would wait for each other for ever. Set "
-                'unit = "total_steps" for the rules that meet, or drop asynchronous and unit from '
-                "all"
+                "some [[sync]] rules let ranks make unequal numbers of steps, and others "
+                "synchronize after a fixed number of steps of every rank: ranks would wait for "
+                'each other for ever. Set unit = "total_steps" for the synchronous rules, or drop '
+                "asynchronous and unit from all"
             )
         if not (info.context or {}).get(OF_A_RUN):
             self._require_right_rules()
         if self.optimiser.sharded and (self.exchange.kind != "dense" or self.sync):
             raise ValueError(
-                "optimiser.sharded = true divides the optimiser over ranks that train one model by "
-                'dense sums: set exchange.kind = "dense" and drop [[sync]], or drop the key'
+                "optimiser.sharded = true shards the optimizer over ranks that train one model by "
+                'dense all-reduce: set exchange.kind = "dense" and drop [[sync]], or drop the key'
             )
         if self.train.average and self.sync:
             raise ValueError(
@@ -134,18 +138,21 @@ class Run(Table):
         return self
 
     def scopes(self) -> set[str]:
-        """Return the scopes that the exchange and the [[sync]] rules name. Local."""
+        """Return the rank scopes, such as "node", of the gradient exchange and sync rules.
+
+        Local.
+        """
         return {self.exchange.scope, *(rule.scope for rule in self.sync)}
 
     def _require_startable(self) -> None:
-        """Refuse what a start would refuse later, after the wait in the queue."""
+        """Reject settings that would otherwise fail at start-up, after the wait in the queue."""
         for rule in self.sync:
             rule.require_dtype(self.train.dtype)
         if self.own_pace and (self.needs_noise or self.batch.measure == "on"):
             key = 'lr.kind = "adascale"' if self.needs_noise else 'batch.measure = "on"'
             raise ValueError(
                 f"{key} compares the gradients that all ranks take at the same step, and a "
-                "[[sync]] rule lets them go at their own pace: drop the key, or set the rule's "
+                "[[sync]] rule lets them run asynchronously: drop the key, or set the rule's "
                 "unit to steps and asynchronous to false"
             )
         best = self.evaluate.keep_best
@@ -161,17 +168,17 @@ class Run(Table):
                 raise ValueError(f"topology.groups: {error}") from None
 
     def _require_right_rules(self) -> None:
-        """Refuse [[sync]] rules that would not do what they say."""
+        """Reject combinations of [[sync]] rules that would silently compute something else."""
         if inner := next((rule for rule in self.sync[:-1] if rule.counts_from_start), None):
             raise ValueError(
-                f'[[sync]] kind = "{inner.kind}" goes by where its round began, and would take '
-                "the moves of the rules after it for work of its replicas: put it last, or a plain "
-                "average without outer in its place"
+                f'[[sync]] kind = "{inner.kind}" uses the change since its round began, and would '
+                "mistake the updates of later rules for its replicas' progress: put it last, or a "
+                "plain average without outer in its place"
             )
-        moved = {rule.momentum for rule in self.sync} - {"keep"}
-        if moved and self.exchange.gives == "update":
+        modes = {rule.momentum for rule in self.sync} - {"keep"}
+        if modes and self.exchange.gives == "update":
             raise ValueError(
-                f'sync.momentum = "{min(moved)}" does not reach the momentum of exchange.gives = '
+                f'sync.momentum = "{min(modes)}" does not reach the momentum of exchange.gives = '
                 '"update"; drop it, or set exchange.gives = "gradient"'
             )
         weighted = any(isinstance(rule, Average) and rule.weights != "equal" for rule in self.sync)
@@ -180,8 +187,8 @@ class Run(Table):
                 'sync.weights = "inverse_gradient_norm" needs the gradient of a whole replica, and '
                 'exchange.gives = "update" keeps none: set exchange.gives = "gradient"'
             )
-        if "mix" in moved and not self.optimiser.remembers_vectors:
+        if "mix" in modes and not self.optimiser.remembers_vectors:
             raise ValueError(
-                'sync.momentum = "mix" does not know the memory of a class, or of an '
+                'sync.momentum = "mix" cannot mix the state of an optimizer class, or of an '
                 '[[optimiser.group]]; set "keep" or "reset"'
             )

@@ -1,6 +1,6 @@
-"""What the docstrings below the keys of tables say, brought into a JSON schema.
+"""Copy the docstrings of configuration fields into the JSON schema as descriptions.
 
-pydantic can read them while it makes the tables, which costs every rank 0.4 s at every start.
+pydantic can read them when it builds the models, but that costs every rank 0.4 s at every start.
 """
 
 from __future__ import annotations
@@ -15,29 +15,28 @@ from hpctrain.config_base import Table
 
 
 def describe(schema: dict[str, Any], table: type[Table]) -> None:
-    """Add the descriptions of all keys, in place. Local.
+    """Add each field's docstring to a JSON schema as its description, in place. Local.
 
     Args:
-        schema: `table.model_json_schema()`.
-        table: The outermost table; those inside it stand under `$defs`, by the names of classes.
+        schema: The result of `table.model_json_schema()`.
+        table: The outermost model; nested models are under `$defs`, by their class names.
     """
-    named = {one.__name__: one for one in _tables(Table)}
+    by_name = {cls.__name__: cls for cls in _tables(Table)}
     for name, part in {**schema.get("$defs", {}), table.__name__: schema}.items():
-        for key, text in _docstrings(named[name]).items():
-            found = part["properties"].get(key)
-            if found is not None:
-                part["properties"][key] = dict(sorted({**found, "description": text}.items()))
+        for key, text in _docstrings(by_name[name]).items():
+            if (entry := part["properties"].get(key)) is not None:
+                part["properties"][key] = dict(sorted({**entry, "description": text}.items()))
 
 
 def _tables(table: type[Table]) -> Iterator[type[Table]]:
     yield table
-    for below in table.__subclasses__():
-        yield from _tables(below)
+    for subclass in table.__subclasses__():
+        yield from _tables(subclass)
 
 
 def _docstrings(table: type[Table]) -> dict[str, str]:
-    """Key -> the string below it, of this table and those that it derives from."""
-    found: dict[str, str] = {}
+    """Return the docstring of each field of a configuration class, inherited ones included."""
+    by_field: dict[str, str] = {}
     for base in reversed(table.__mro__):
         if not issubclass(base, Table):
             continue
@@ -51,5 +50,5 @@ def _docstrings(table: type[Table]) -> dict[str, str]:
                 and isinstance(after.value, ast.Constant)
                 and isinstance(after.value.value, str)
             ):
-                found[before.target.id] = inspect.cleandoc(after.value.value)
-    return found
+                by_field[before.target.id] = inspect.cleandoc(after.value.value)
+    return by_field

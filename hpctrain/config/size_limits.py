@@ -1,4 +1,4 @@
-"""The limits of a configuration (docs/limits.md), and the checks of its nesting and numbers."""
+"""Limits on a configuration's size, nesting depth and integer length; see docs/limits.md."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from hpctrain.errors import ConfigError
 
 MAX_TOML_BYTES = 16 << 20
-"""Leaves room for a run's config.toml, which holds statistics of every column of a table."""
+"""Large enough for a run's config.toml, which holds statistics of every column of tabular data."""
 MAX_BASE_FILES = 32
 MAX_DEPTH = 32
 MAX_DIGITS = 100
@@ -24,7 +24,7 @@ _DEEP_KEY = rf"[\n\[{{,](?:[ \t]*{_KEY_PART}[ \t]*\.){{{MAX_DEPTH}}}"
 
 
 def require_short_keys(text: str, label: str) -> None:
-    """Refuse TOML text with too long a dotted key, which would take quadratic time to parse. Local.
+    """Reject TOML text with an overlong dotted key, which takes quadratic time to parse. Local.
 
     Raises:
         ConfigError: A key has more than `MAX_DEPTH` parts.
@@ -35,7 +35,7 @@ def require_short_keys(text: str, label: str) -> None:
 
 
 def require_within_limits(value: object, label: str, depth: int = 0) -> None:
-    """Refuse parsed values that are nested too deeply or hold too long an integer. Local.
+    """Reject parsed values that are nested too deeply or contain too long an integer. Local.
 
     Raises:
         ConfigError: The message names `label` and the limit.
@@ -50,5 +50,5 @@ def require_within_limits(value: object, label: str, depth: int = 0) -> None:
 
 
 def shortened(text: str) -> str:
-    """Cut a user's text to a length that fits into a message. Local."""
+    """Truncate a user's text to a length that fits into an error message. Local."""
     return text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}..."

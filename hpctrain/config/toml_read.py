@@ -1,7 +1,4 @@
-"""TOML files as people save and type them.
-
-What people type instead of TOML, and the line that they meant.
-"""
+"""Read and parse TOML files, with suggested corrections for common syntax errors."""
 
 from __future__ import annotations
 
@@ -38,10 +35,10 @@ _SLIPS = [
     ("it is one =", r"(?<=[\w ])[:=]=", "="),
     ("keys and values are joined by =", r"^([\w.]+) *: *(?=\S)", r"\1 = "),
     ("keys and values are joined by =", r"^([\w.]+) +(?=[^\s=])", r"\1 = "),
-    ("remarks begin with #", r"\s//\s", " # "),
-    ("no sign ends a line", r"[,;]$", ""),
-    ("true and false are small letters", r"= *(?:True|TRUE|yes|Yes|on|On)$", "= true"),
-    ("true and false are small letters", r"= *(?:False|FALSE|no|No|off|Off)$", "= false"),
+    ("comments begin with #", r"\s//\s", " # "),
+    ("a line does not end in a comma or semicolon", r"[,;]$", ""),
+    ("true and false are lowercase", r"= *(?:True|TRUE|yes|Yes|on|On)$", "= true"),
+    ("true and false are lowercase", r"= *(?:False|FALSE|no|No|off|Off)$", "= false"),
     ("numbers have no comma between thousands", r"(?<=[1-9]),(?=\d\d\d$)", ""),
     ("numbers have no comma between thousands", r"(?<=[1-9]\d),(?=\d\d\d$)", ""),
     ("numbers have a decimal point, and lists stand in brackets", r"(?<=\d),(?=\d+$)", "."),
@@ -52,20 +49,22 @@ _SLIPS = [
     ("text with \\ stands in single quotes", r'"([^"\']*\\[^"\']*)"', r"'\1'"),
     ("text stands in quotes", r"= *([\w~$/.][\w~$/.:@-]*)$", r'= "\1"'),
 ]
-"""What is right, what people type, and what to put there; tried in this order, one on another."""
+"""Common typos as (rule, pattern, replacement); applied cumulatively in this order."""
 _LONGEST = 200
+_SEARCH_CHARACTERS = 50_000
+"""The search for a key's line gives up after parsing this much: it reparses for each candidate."""
 
 
 def meant(text: str, error: str) -> str:
-    """Where a text is no TOML, and what to write there. Local, pure.
+    """Return the location of a TOML syntax error and, if possible, the corrected line. Local.
 
     Args:
-        text: What was parsed.
-        error: What the parser said.
+        text: The text that failed to parse.
+        error: The parser's error message.
     """
     lines = text.splitlines()
-    found = re.search(r"\(at line (\d+)", error)
-    number = int(found[1]) if found and len(found[1]) < 9 else len(lines)
+    match = re.search(r"\(at line (\d+)", error)
+    number = int(match[1]) if match and len(match[1]) < 9 else len(lines)
     line = lines[number - 1].strip() if 0 < number <= len(lines) else ""
     shown = shortened(line)
     if (blank := _blank_that_is_none(lines)) or not line:
@@ -74,45 +73,45 @@ def meant(text: str, error: str) -> str:
     if len(line) > _LONGEST:
         return f": not valid TOML: {shortened(error)}: {shown}"
     if "twice" in error or "overwrite" in error:
-        heads = [one.partition("=")[0].strip() for one in lines[:number]]
+        heads = [other.partition("=")[0].strip() for other in lines[:number]]
         first = heads.index(heads[-1]) + 1 if line[0] == "[" else _last(heads)
-        return f"{start}{heads[-1]} stands there twice, first on line {first}: keep one"
+        return f"{start}{heads[-1]} is given twice, first on line {first}: keep one"
     if re.search(r"= *(?:None|none|null|nil)$", line):
         return f"{start}{shown}: there is no such value; leave the key out"
     if repair := _repaired(line):
-        what, better = repair
-        better = better.replace("\n", "\n           ")
-        return f"{start}{what}\n    now:   {line}\n    write: {better}"
+        rule, corrected = repair
+        corrected = corrected.replace("\n", "\n           ")
+        return f"{start}{rule}\n    now:   {line}\n    write: {corrected}"
     if re.search(r"= *[\d.][\d.e ]*[-+*/]", line):
         return f"{start}{shown}: TOML does not compute; write the result"
     return f": not valid TOML: {error}: {shown}"
 
 
 def _last(heads: list[str]) -> int:
-    """The line, from 1, before the last one that begins like it; that one where there is none."""
+    """Return the 1-based number of the previous line with the last line's key, else its own."""
     return next((n for n in range(len(heads) - 1, 0, -1) if heads[n - 1] == heads[-1]), len(heads))
 
 
 def _repaired(line: str) -> tuple[str, str] | None:
-    """What is right, and the line so; None where it cannot be told."""
-    told: list[str] = []
-    code, mark, remark = line.partition(" #")
+    """Return the violated rules and the corrected line; None if no known fix makes it parse."""
+    rules: list[str] = []
+    code, mark, comment = line.partition(" #")
     code = code.rstrip()
-    for what, typed, right in _SLIPS:
-        better = re.sub(typed, right, code)
-        if better == code:
+    for rule, pattern, replacement in _SLIPS:
+        fixed = re.sub(pattern, replacement, code)
+        if fixed == code:
             continue
-        code, told = better, [*told, *({what} - {*told})]
+        code, rules = fixed, [*rules, *({rule} - {*rules})]
         try:
             tomllib.loads(code)
         except ValueError:
             continue
-        return "; ".join(told), f"{code}{mark}{remark}"
+        return "; ".join(rules), f"{code}{mark}{comment}"
     return None
 
 
 def _blank_that_is_none(lines: list[str]) -> str:
-    """What cannot be seen in an editor."""
+    """Return a hint if a key contains a no-break space, which is invisible in an editor."""
     for number, line in enumerate(lines, start=1):
         key = line.partition("#")[0]
         if _NO_BREAK in key and '"' not in key.partition(_NO_BREAK)[0]:
@@ -120,21 +119,12 @@ def _blank_that_is_none(lines: list[str]) -> str:
     return ""
 
 
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
-
-_SEARCH_CHARACTERS = 50_000
-"""`line_of` gives up after parsing this much, since it parses the text again for each candidate."""
-
-
 def text_of(path: Path) -> str:
-    """The text of a file, without the mark that editors on Windows put first. Local.
+    """Read a UTF-8 file, without a byte order mark and with Unix line endings. Local.
 
     Raises:
-        FileNotFoundError: there is none.
-        ConfigError: it cannot be read, is too large, or is in another encoding.
+        FileNotFoundError: The file does not exist.
+        ConfigError: It cannot be read, is too large, or has another encoding.
     """
     try:
         text = read_small(path, MAX_TOML_BYTES, pipe=True).decode("utf-8-sig")
@@ -150,10 +140,10 @@ def text_of(path: Path) -> str:
 
 
 def parse(text: str, label: str) -> dict[str, Any]:
-    """The tables of a text; `label` is what messages call it. Local.
+    """Parse TOML text into a dictionary; `label` names the source in error messages. Local.
 
     Raises:
-        ConfigError: it is no TOML, or is beyond a limit.
+        ConfigError: The text is not valid TOML, or exceeds a limit.
     """
     require_short_keys(text, label)
     try:
@@ -168,12 +158,25 @@ def parse(text: str, label: str) -> dict[str, Any]:
     return tree
 
 
+def parse_override_value(raw: str, label: str) -> Any:
+    """Parse a `--set` value as a TOML literal, or else return it as a bare string. Local."""
+    require_short_keys(raw, label)
+    try:
+        return tomllib.loads(f"value = {raw}")["value"]
+    except RecursionError:
+        raise ConfigError(f"{label}: {TOO_DEEP}") from None
+    except ValueError:
+        return raw
+
+
 def line_of(text: str, key: Sequence[str | int]) -> int:
-    """The line on which a key, or else the table around it, stands; 0: none. Local, pure.
+    """Return the line number of a key, or else of its enclosing section; 0 if not found.
+
+    Local, pure.
 
     Args:
         text: Valid TOML.
-        key: Names, and places in lists, from the outermost table on.
+        key: The path of names and list indices, from the outermost section on.
     """
     lines = text[:_SEARCH_CHARACTERS].split("\n")
     parsed = 0

@@ -1,4 +1,4 @@
-"""Writing TOML: the standard library reads it only."""
+"""Serialize configurations as TOML, which the standard library can only read."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hpctrain.config_base import Table
 
 
 def toml_value(value: Any) -> str:
-    """A TOML literal. Local."""
+    """Format a Python value as a TOML literal. Local."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
@@ -18,38 +18,40 @@ def toml_value(value: Any) -> str:
     if isinstance(value, (list, tuple)):
         return "[" + ", ".join(toml_value(v) for v in value) + "]"
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{toml_key(k)} = {toml_value(v)}" for k, v in value.items()) + "}"
+        return "{" + ", ".join(_format_pairs(value)) + "}"
     return str(value)
 
 
 def toml_key(key: str) -> str:
-    """A bare TOML key where that is legal, else quoted. Local."""
+    """Format a TOML key: bare where that is legal, else quoted. Local."""
     bare = key.replace("-", "").replace("_", "").isalnum() and key.isascii()
     return key if bare else toml_value(key)
 
 
 def to_toml(run: Table, without: Collection[str] = ()) -> str:
-    """A table of tables as TOML text that reads back to an equal one. Local.
+    """Serialize a validated configuration as TOML text that loads back unchanged. Local.
 
     Args:
-        run: The table.
-        without: Keys to leave out.
+        run: The configuration.
+        without: Top-level keys to leave out.
     """
     return tree_to_toml(run.model_dump(mode="python", exclude_none=True, exclude={*without}))
 
 
 def tree_to_toml(tree: Mapping[str, Any]) -> str:
-    """The values of a configuration file as TOML text. Local."""
+    """Serialize a nested configuration dictionary as TOML text. Local."""
     top: list[str] = []
     tables: list[str] = []
     for key, value in tree.items():
         if isinstance(value, dict):
-            body = [f"{toml_key(k)} = {toml_value(v)}" for k, v in value.items()]
-            tables.append("\n".join([f"[{key}]", *body]))
+            tables.append("\n".join([f"[{key}]", *_format_pairs(value)]))
         elif isinstance(value, list) and value and isinstance(value[0], dict):
-            for item in value:
-                body = [f"{toml_key(k)} = {toml_value(v)}" for k, v in item.items()]
-                tables.append("\n".join([f"[[{key}]]", *body]))
+            tables += ["\n".join([f"[[{key}]]", *_format_pairs(item)]) for item in value]
         else:
-            top.append(f"{toml_key(key)} = {toml_value(value)}")
+            top += _format_pairs({key: value})
     return "\n\n".join(["\n".join(top), *tables]) + "\n"
+
+
+def _format_pairs(table: Mapping[str, Any]) -> list[str]:
+    """Return one TOML `key = value` string for each entry of a mapping."""
+    return [f"{toml_key(key)} = {toml_value(value)}" for key, value in table.items()]

@@ -1,6 +1,6 @@
-"""Warns where a layout of nodes and ranks leaves a configured method idle, or does not fit.
+"""Warn if a job's layout of nodes and ranks makes a configured method ineffective or invalid.
 
-Nothing here loads MPI, NumPy or torch, so a login node can ask before a job is queued.
+Nothing here imports MPI, NumPy or torch, so the check can run on a login node before submission.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from hpctrain.transport.topology import Topology
 
 
 def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = False) -> list[str]:
-    """Return a sentence for each method that this layout leaves idle, or for a refusal. Local.
+    """Return a warning for each method that is ineffective or invalid on this layout. Local.
 
     Switches and NUMA domains are known only to a running job. If a scope depends on them, only the
     batch size is checked.
@@ -27,7 +27,7 @@ def layout_warnings(run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = F
         run: The configuration.
         nodes: The number of nodes of the job.
         ranks_per_node: The number of ranks on each of them.
-        gpus: Whether the job has GPUs, which `train.device = "auto"` then takes.
+        gpus: True if the job has GPUs, which `train.device = "auto"` then uses.
     """
     levels, groups = Levels.of_nodes(nodes, ranks_per_node), run.topology.groups
     topology, scopes = levels.topology, partial(levels.scope, groups=groups)
@@ -57,14 +57,14 @@ def idle_methods(
     *,
     on_cpu: bool,
 ) -> list[str]:
-    """Return a sentence for each method that does nothing here, with the setting that helps. Local.
+    """Return a warning, with a fix, for each method that has no effect on this topology. Local.
 
     Args:
         run: The configuration.
-        topology: Of all ranks.
+        topology: The placement of all ranks on nodes.
         replica_of: Each rank's replica number.
         by_rule: Each rank's group number under each [[sync]] rule.
-        on_cpu: Whether the gradients are on CPUs.
+        on_cpu: True if the gradients are on CPUs.
     """
     if topology.size == 1:
         remedy = "start several ranks, as with mpirun -n 4"
@@ -78,23 +78,24 @@ def idle_methods(
 def _idle_exchange(
     run: Run, topology: Topology, replica_of: Sequence[int], *, on_cpu: bool
 ) -> Iterator[str]:
+    """Yield a warning if the gradient exchange has no peers to communicate with."""
     exchange, ranks = run.exchange, range(topology.size)
     if exchange.scope == "rank":
         return
     one_per_node = topology.n_nodes == topology.size
     if max(_counts(ranks, replica_of)) == 1:
-        what = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
+        method = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
         remedy = "start two or more ranks per node (--ranks-per-node 2), or " * one_per_node
         yield (
-            f"one rank per {'node' if one_per_node else 'replica'}: there is no {what} here; "
+            f"one rank per {'node' if one_per_node else 'replica'}: there is no {method} here; "
             f'{remedy}set exchange.scope = "size:2"'
         )
         return
     by_horovod = exchange.horovod_groups(replica_of, topology.node_of)
     if by_horovod and max(_counts(ranks, by_horovod)) == 1:
         yield (
-            "one rank per node: Horovod has no dense sum to make here; start two or more ranks per "
-            "node (--ranks-per-node 2)"
+            "one rank per node: Horovod has no dense all-reduce to run here; start two or more "
+            "ranks per node (--ranks-per-node 2)"
         )
     by_node = isinstance(exchange, Topk) and exchange.hierarchy and on_cpu
     if by_node and max(_counts(topology.node_of, replica_of)) == 1:
@@ -108,6 +109,7 @@ def _idle_exchange(
 def _idle_rules(
     run: Run, topology: Topology, replica_of: Sequence[int], by_rule: Sequence[Sequence[int]]
 ) -> Iterator[str]:
+    """Yield a warning for each [[sync]] rule whose groups contain only one replica."""
     if run.sync and max(replica_of) == 0:
         kinds = " and ".join(dict.fromkeys(rule.kind for rule in run.sync))
         key = "topology.groups" if run.exchange.scope == "group" else "exchange.scope"

@@ -87,8 +87,8 @@ kind = "average"
     )
     assert "put it last" in error_of(write(text))
     write("{}", "env.json")
-    for kept in (text, signed(text)):
-        assert len(load(write(kept, "config.toml")).run.sync) == 2
+    for saved in (text, signed(text)):
+        assert len(load(write(saved, "config.toml")).run.sync) == 2
 
 
 def test_every_resolved_run_reads_back_equal(write):
@@ -98,7 +98,7 @@ def test_every_resolved_run_reads_back_equal(write):
         assert again == run
 
 
-def test_what_the_command_prints_is_a_file_of_ones_own(write):
+def test_the_config_command_prints_a_loadable_file(write):
     printed = CliRunner().invoke(app, ["config"]).stdout
     assert load(write(printed, "mine.toml")).run.name == "mine"
     named = CliRunner().invoke(app, ["config", "--set", "name=kept"]).stdout
@@ -170,11 +170,11 @@ TYPED = [
 
 
 @pytest.mark.parametrize(("override", "message"), TYPED)
-def test_what_people_type_is_answered_with_what_to_write(write, override, message):
+def test_common_typos_get_a_correction(write, override, message):
     assert message in error_of(write(MINIMAL), override)
 
 
-def test_text_may_look_like_a_number_and_a_duration_like_a_time_of_day(write):
+def test_string_keys_accept_numbers_and_durations_accept_clock_times(write):
     path = write(MINIMAL + "[checkpoint]\nevery_s = 01:30:00\n")
     run = load(path, ["name=4711", "data.root=2024.10"]).run
     assert (run.name, run.data.root, run.checkpoint.every_s) == ("4711", "2024.10", 5400.0)
@@ -229,7 +229,7 @@ def test_unknown_kind_lists_the_members(write):
         assert member in message
 
 
-def test_a_missing_kind_and_a_value_for_a_table_are_told(write):
+def test_a_missing_kind_and_a_scalar_for_a_section_are_reported(write):
     assert "model.kind is missing (allowed: logistic, mlp" in error_of(
         write(MINIMAL.replace('kind = "mlp"', "widths = [3]"))
     )
@@ -274,7 +274,7 @@ def test_impossible_combinations_are_refused(write):
     assert "precision" in error_of(path, "train.precision=tf32", "train.device=cpu")
 
 
-def test_a_key_that_has_another_name_now_is_taken_and_shown_by_the_new_one(write):
+def test_a_renamed_key_is_accepted_and_shown_under_its_new_name(write):
     path = write(MINIMAL.replace("epochs = 1", 'epochs = 1\nautocast = "bfloat16"'))
     assert ("train.precision", '"bfloat16"', str(path)) in load(path).rows()
     assert load(path, ["train.precision=tf32"]).run.train.precision == "tf32"
@@ -284,7 +284,7 @@ def test_a_key_that_has_another_name_now_is_taken_and_shown_by_the_new_one(write
 
 GROWING = ["batch.kind=goodput", "batch.batch_global=64", "batch.batch_max=512"]
 DIVERSE = ["batch.kind=divebatch", *GROWING[1:]]
-OWN_PACE = 'sync=[{kind = "average", unit = "total_steps"}]'
+ASYNCHRONOUS = 'sync=[{kind = "average", unit = "total_steps"}]'
 APART = ["exchange.kind=none", 'sync=[{kind = "average"}]']
 ADASCALE = ["lr.kind=adascale", "lr.reference_batch=64"]
 
@@ -300,7 +300,7 @@ BATCH_CASES = [
     ([*DIVERSE, "batch.estimator=oracle", *APART], ["divebatch", 'exchange.kind = "dense"']),
     ([*DIVERSE, "batch.rescale_lr=true", "lr.kind=linear", "lr.reference_batch=64"],
      ["rescale_lr", 'lr.kind = "linear"']),
-    ([*GROWING, "exchange.kind=none", OWN_PACE], ["own pace", 'batch.kind = "fixed"']),
+    ([*GROWING, "exchange.kind=none", ASYNCHRONOUS], ["own pace", 'batch.kind = "fixed"']),
     ([*GROWING, "train.steps=9", "lr.schedule=cosine"], ["train.steps", "train.samples"]),
     ([*GROWING, "train.steps=9", "lr.schedule=wsd"], ["train.steps", '"wsd"', "train.samples"]),
     ([*GROWING, "train.steps=9", "lr.schedule=my:own"], ["train.steps", '"my:own"']),
@@ -329,7 +329,7 @@ def test_a_batch_policy_that_does_not_fit_is_refused(write, overrides, parts):
         [*GROWING, "train.steps=9"],
         [*DIVERSE, "batch.rescale_lr=true"],
         [*ADASCALE, *GROWING],
-        ["exchange.kind=none", OWN_PACE],
+        ["exchange.kind=none", ASYNCHRONOUS],
         ["batch.kind=replay", "batch.plan=runs/old", "batch.measure=off", *ADASCALE],
         ["optimiser={momentum = 0.9, half_life_batch = 64}"],
     ],
@@ -339,7 +339,7 @@ def test_a_batch_policy_that_fits_reads_back_equal(write, overrides):
     assert load(write(to_toml(run), "again.toml")).run == run
 
 
-def test_two_mistakes_are_both_told(write):
+def test_two_errors_are_both_reported(write):
     message = error_of(write(MINIMAL), "batch.batch_global=0", "lr.bass=1")
     assert len(message.splitlines()) >= 2
 
@@ -350,7 +350,7 @@ def test_overrides_take_toml_values_and_bare_words():
 
 
 @pytest.mark.parametrize("text", ["novalue", "=3", "a..b=1"])
-def test_malformed_override_says_the_form(text):
+def test_a_malformed_override_shows_the_expected_form(text):
     with pytest.raises(ConfigError, match="table.key=value"):
         parse_overrides([text])
 
@@ -399,7 +399,7 @@ def test_check_runs_without_a_launcher(write):
     assert 'did you mean "base"' in done.stderr
 
 
-def test_every_key_says_what_it_does():
+def test_every_key_has_a_description():
     for name, definition in file_schema()["$defs"].items():
-        for key, found in definition["properties"].items():
-            assert found.get("description"), f"{name}.{key}"
+        for key, descriptions in definition["properties"].items():
+            assert descriptions.get("description"), f"{name}.{key}"

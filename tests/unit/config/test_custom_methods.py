@@ -1,4 +1,4 @@
-"""Methods of one's own, as docs/add-a-method.md shows them: they train, resume and are refused."""
+"""The custom methods of docs/add-a-method.md train and resume; invalid ones are refused."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ METHODS = {
 
 
 @pytest.fixture(autouse=True)
-def mine(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
+def user_module(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
     """The page's examples as one module that Python finds."""
     module = types.ModuleType("mine")
     monkeypatch.setitem(sys.modules, "mine", module)
@@ -56,10 +56,10 @@ def test_the_contract_holds_for_the_examples(kind):
 
 
 def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
-    words = re.search(r"^    python (-m pytest) (\S+) (--own \S+) --keys '(.*)'$", PAGE, re.M)
-    assert words is not None
+    argv = re.search(r"^    python (-m pytest) (\S+) (--own \S+) --keys '(.*)'$", PAGE, re.M)
+    assert argv is not None
     (tmp_path / "mine.py").write_text(VOTE)
-    command = [*words[1].split(), str(ROOT / words[2]), *words[3].split(), f"--keys={words[4]}"]
+    command = [*argv[1].split(), str(ROOT / argv[2]), *argv[3].split(), f"--keys={argv[4]}"]
     done = subprocess.run(
         [sys.executable, *command, "-q", "-p", "no:cacheprovider"],
         cwd=tmp_path,
@@ -73,23 +73,23 @@ def test_the_command_of_the_page_checks_a_method_in_any_folder(tmp_path):
 
 
 @pytest.mark.parametrize("where", METHODS)
-def test_a_run_folder_keeps_what_a_method_needs(where, tmp_path, mine):
+def test_a_run_folder_keeps_what_a_method_needs(where, tmp_path, user_module):
     run = from_mapping(tree_with(where)).run
     (tmp_path / "config.toml").write_text(to_toml(run))
     again = load(tmp_path / "config.toml").run
     assert again == run
     config = getattr(again, where)
-    given = METHODS[where]
-    if isinstance(given, list):
-        (config,), (given,) = config, given
-    assert type(config) is getattr(mine, given["kind"].partition(":")[2])
-    assert given.items() <= config.model_dump().items()
+    tree = METHODS[where]
+    if isinstance(tree, list):
+        (config,), (tree,) = config, tree
+    assert type(config) is getattr(user_module, tree["kind"].partition(":")[2])
+    assert tree.items() <= config.model_dump().items()
 
 
-def test_in_python_the_class_is_the_table(mine):
-    own = mine.Vote(strength=0.5)
-    run = from_mapping(TREE | {"exchange": own}).run
-    assert run.exchange is own
+def test_in_python_the_class_is_the_table(user_module):
+    custom = user_module.Vote(strength=0.5)
+    run = from_mapping(TREE | {"exchange": custom}).run
+    assert run.exchange is custom
     assert 'kind = "mine:Vote"' in to_toml(run)
 
 
@@ -109,7 +109,7 @@ def test_in_python_the_class_is_the_table(mine):
         ({"kind": "mine:Named"}, "has a field `kind`: leave it out"),
     ],
 )
-def test_what_is_wrong_with_a_method_is_said(table, message, mine):
+def test_an_invalid_custom_method_is_reported(table, message, user_module):
     source = '''
 from os import system as os_system
 class Bare(ExchangeTable):
@@ -117,7 +117,7 @@ class Bare(ExchangeTable):
 class Named(Vote):
     kind: str = "named"
 '''
-    exec(source, vars(mine))
+    exec(source, vars(user_module))
     with pytest.raises(ConfigError, match=re.escape(message)):
         from_mapping(TREE | {"exchange": table})
 

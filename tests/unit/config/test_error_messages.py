@@ -1,6 +1,6 @@
-"""Mistakes in whatever hpctrain parses itself: a result or a refusal, each within 2 s.
+"""Fuzz every parser of hpctrain: each input gives a result or a clean error within 2 s.
 
-Small good samples are changed by seed. HPCTRAIN_MISTAKES=50 tries 50 times as many.
+Small valid samples are mutated by seed. HPCTRAIN_MISTAKES=50 tries 50 times as many.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ VALUES = (None, True, -1, 0, 2**70, 1e308, float("nan"), "", "x", "9" * 5000, "\
 VALUES += ([[]], {"a": {"b": [1]}}, [None] * 3, {"": 0})
 
 
-def changed(draw: random.Random, content: bytes) -> bytes:
-    """With one to three mistakes."""
+def mutate(draw: random.Random, content: bytes) -> bytes:
+    """Return the content with one to three random mutations."""
     data = bytearray(content)
     for _ in range(draw.randint(1, 3)):
         at, length = draw.randrange(len(data) + 1), draw.choice((1, 2, 9, 99))
@@ -86,15 +86,15 @@ def changed(draw: random.Random, content: bytes) -> bytes:
         elif kind == 5:
             data[at:at] = draw.choice(WORDS).encode()
         elif numbers := list(re.finditer(rb"\d+", data)):
-            one = draw.choice(numbers)
-            data[one.start() : one.end()] = draw.choice(WORDS).encode()
+            item = draw.choice(numbers)
+            data[item.start() : item.end()] = draw.choice(WORDS).encode()
     return bytes(data)
 
 
-def changed_json(draw: random.Random, content: bytes) -> bytes:
-    """One value, anywhere, is of another kind, is gone or has another name; or as `changed`."""
+def mutate_json(draw: random.Random, content: bytes) -> bytes:
+    """Retype, remove or rename one value anywhere in a JSON text, or mutate its bytes."""
     if draw.random() < 0.3:
-        return changed(draw, content)
+        return mutate(draw, content)
     tree = json.loads(content)
     holders = [[tree]]
     for holder in holders:
@@ -112,19 +112,19 @@ def changed_json(draw: random.Random, content: bytes) -> bytes:
     return json.dumps(holders[0][0] if holders[0] else None).encode()
 
 
-def changed_lines(draw: random.Random, content: bytes) -> bytes:
+def mutate_lines(draw: random.Random, content: bytes) -> bytes:
     lines = content.splitlines(keepends=True)
     at = draw.randrange(len(lines))
-    lines[at] = changed_json(draw, lines[at]) + b"\n" * (draw.random() > 0.1)
+    lines[at] = mutate_json(draw, lines[at]) + b"\n" * (draw.random() > 0.1)
     return b"".join(lines)
 
 
-class Slow(BaseException):
-    """Not caught by what is tested."""
+class TimeLimitExceeded(BaseException):
+    """Raised on a timeout; the code under test does not catch it."""
 
 
 def stop(*_: object) -> None:
-    raise Slow
+    raise TimeLimitExceeded
 
 
 def try_all(
@@ -239,7 +239,7 @@ def test_data(data, name):
         (root / file).write_bytes(content)
         batches(config)
 
-    try_all(changed, sample, use, 120)
+    try_all(mutate, sample, use, 120)
     use(sample)
 
 
@@ -252,14 +252,14 @@ def test_libsvm_text_is_never_misread(data):
         (root / "a").write_bytes(content)
         train = load(config).train
         lines = content.removeprefix(b"\xef\xbb\xbf").split(b"\n")
-        rows = [words for line in lines if (words := line.partition(b"#")[0].split())]
+        rows = [tokens for line in lines if (tokens := line.partition(b"#")[0].split())]
         expected = np.zeros((len(rows), train.inputs.shape[1]), np.float32)
-        for row, words in enumerate(rows):
-            for index, value in (word.split(b":") for word in words[1:]):
+        for row, tokens in enumerate(rows):
+            for index, value in (word.split(b":") for word in tokens[1:]):
                 expected[row, int(index) - 1] = float(value)
         np.testing.assert_array_equal(train.inputs, expected)
 
-    try_all(changed, sample, use, 200)
+    try_all(mutate, sample, use, 200)
 
 
 def test_the_digits(tmp_path, monkeypatch):
@@ -270,7 +270,7 @@ def test_the_digits(tmp_path, monkeypatch):
         digits._FILE.write_bytes(content)
         digits._read.__wrapped__()
 
-    try_all(changed, sample, use, 40)
+    try_all(mutate, sample, use, 40)
 
 
 # A run's folder
@@ -293,7 +293,7 @@ def run(tmp_path_factory):
     return folder
 
 
-class Listens(Tracker):
+class NullListener(Tracker):
     def begin(self, name: str, settings: dict[str, str], known: str | None) -> str:
         return known or "new"
 
@@ -305,15 +305,15 @@ class Listens(Tracker):
         pass
 
 
-def look(run: Path) -> None:
-    """All that reads a run folder and changes nothing that training needs."""
-    for one in (
+def read_run_folder(run: Path) -> None:
+    """Call everything that reads a run directory without changing what training needs."""
+    for item in (
         require_known_run,
         status_text.status,
         status_text.evaluated,
         job_monitor.frame,
         lambda run: as_text(*compare([load_history(run)])),
-        lambda run: publish(run, "mlflow", Listens()),
+        lambda run: publish(run, "mlflow", NullListener()),
         lambda run: load_config(run / "config.toml"),
         lambda run: read_plan(run / "batch_plan.jsonl"),
         lambda run: environment.data_files(run / "env.json"),
@@ -321,19 +321,19 @@ def look(run: Path) -> None:
         lambda run: Holder.read(run / "claims/00000001/owner.json"),
     ):
         with suppress(HpctrainError):
-            one(run)
+            item(run)
 
 
 @pytest.mark.parametrize(
     ("name", "change"),
     [
-        ("status.json", changed_json),
-        ("metrics.jsonl", changed_lines),
-        ("batch_plan.jsonl", changed_lines),
-        ("config.toml", changed),
-        ("env.json", changed_json),
-        ("published.json", changed_json),
-        ("claims/00000001/owner.json", changed_json),
+        ("status.json", mutate_json),
+        ("metrics.jsonl", mutate_lines),
+        ("batch_plan.jsonl", mutate_lines),
+        ("config.toml", mutate),
+        ("env.json", mutate_json),
+        ("published.json", mutate_json),
+        ("claims/00000001/owner.json", mutate_json),
     ],
 )
 def test_a_run_folder(run, name, change, monkeypatch):
@@ -343,7 +343,7 @@ def test_a_run_folder(run, name, change, monkeypatch):
 
     def use(content: bytes) -> None:
         file.write_bytes(content)
-        look(run)
+        read_run_folder(run)
 
     try_all(change, sample, use, 60)
     file.write_bytes(sample)
@@ -358,7 +358,7 @@ def test_a_checkpoint(run, name):
         file.write_bytes(content)
         restore.load(manifest.verify(folder).path, 0, 1)
 
-    try_all(changed if name.endswith("s") else changed_json, sample, use, 60)
+    try_all(mutate if name.endswith("s") else mutate_json, sample, use, 60)
     file.write_bytes(sample)
 
 
@@ -371,7 +371,7 @@ def test_weights_to_start_from(tmp_path):
         file.write_bytes(content)
         start_from(module, file)
 
-    try_all(changed, file.read_bytes(), use, 100)
+    try_all(mutate, file.read_bytes(), use, 100)
 
 
 # Configuration and options
@@ -384,14 +384,14 @@ def test_configuration_files(tmp_path):
         (tmp_path / "a.toml").write_bytes(content)
         load_config(tmp_path / "a.toml")
 
-    try_all(changed, source, use, 100)
+    try_all(mutate, source, use, 100)
     profile = b'scheduler = "slurm"\nchunk = ["a=1"]\nmemory = "64G"\n[environment]\nA = "1"\n'
 
     def use_site(content: bytes) -> None:
         (tmp_path / "a.toml").write_bytes(content)
         load_site(str(tmp_path / "a.toml"))
 
-    try_all(changed, profile, use_site, 100)
+    try_all(mutate, profile, use_site, 100)
 
 
 OPTIONS: dict[str, tuple[str, Callable[[str], object]]] = {
@@ -416,13 +416,13 @@ SOME = hierarchy.Levels(
 @pytest.mark.parametrize("option", OPTIONS)
 def test_options(option):
     sample, parse = OPTIONS[option]
-    try_all(changed, sample.encode(), lambda text: parse(text.decode(errors="replace")), 250)
+    try_all(mutate, sample.encode(), lambda text: parse(text.decode(errors="replace")), 250)
 
 
 def test_durations():
     for sample in ("90", "1.5h", "2-01:30:00"):
         try_all(
-            changed,
+            mutate,
             sample.encode(),
             lambda text: seconds(text.decode(errors="replace")),
             150,
@@ -453,7 +453,7 @@ DOCTOR = {
 }
 
 
-def test_answers(tmp_path, monkeypatch):
+def test_scheduler_output(tmp_path, monkeypatch):
     slurm = {"SLURM_JOB_ID": "1", "SLURM_JOB_NUM_NODES": "2"}
     address = {"SLURM_TOPOLOGY_ADDR": "s.a", "SLURM_TOPOLOGY_ADDR_PATTERN": "switch.node"}
 
@@ -473,16 +473,16 @@ def test_answers(tmp_path, monkeypatch):
             return use()
 
     def scheduler(name: str) -> None:
-        one = SCHEDULERS[name]
-        one.queued("12")
-        one.mine()
-        one.waiting("fit", "")
-        list(one.profile({})[1])
+        item = SCHEDULERS[name]
+        item.queued("12")
+        item.mine()
+        item.waiting("fit", "")
+        list(item.profile({})[1])
 
     def switches(text: str) -> None:
-        found = {**address, "SLURM_TOPOLOGY_ADDR": text, "SLURMD_NODENAME": "a"}
+        result = {**address, "SLURM_TOPOLOGY_ADDR": text, "SLURMD_NODENAME": "a"}
         hierarchy.find_switches(
-            [hierarchy.Address.of("a", found)], hierarchy.Topology.from_labels("a")
+            [hierarchy.Address.of("a", result)], hierarchy.Topology.from_labels("a")
         )
 
     as_text: list[tuple[str, Callable[[str], object]]] = [
@@ -507,17 +507,17 @@ def test_answers(tmp_path, monkeypatch):
         ({"data": {"attributes": {"labels": {"a": "b"}}}}, container_image._labels_of),
     ]
     for sample, use in as_text:
-        try_all(changed, sample.encode(), lambda t, u=use: u(t.decode(errors="replace")), 80)
+        try_all(mutate, sample.encode(), lambda t, u=use: u(t.decode(errors="replace")), 80)
     for tree, use in as_json:
         sample = json.dumps(tree).encode()
-        try_all(changed_json, sample, lambda t, u=use: u(t.decode(errors="replace")), 80)
+        try_all(mutate_json, sample, lambda t, u=use: u(t.decode(errors="replace")), 80)
 
 
 # Regular expressions
 
 
-def expressions() -> Iterator[tuple[str, str, Any]]:
-    """Where each of the package's is, the function that takes it, and the pattern."""
+def find_regexes() -> Iterator[tuple[str, str, Any]]:
+    """Return each regular expression in the package: its location, function and pattern."""
     package = Path(hpctrain.__file__).parent
     for path in sorted(package.rglob("*.py")):
         source = path.read_text("utf-8")
@@ -555,15 +555,15 @@ UNITS += [
 
 
 def test_every_regular_expression_is_quick_on_the_worst_text():
-    """20 kB: what takes the square of the length would take seconds."""
-    found = list(expressions())
-    assert len(found) > 30
-    for place, function, pattern in found:
+    """On 20 kB of text, a pattern with quadratic running time would take seconds."""
+    result = list(find_regexes())
+    assert len(result) > 30
+    for place, function, pattern in result:
         use = "fullmatch" if function == "compile" else function
         compiled = re.compile(pattern)
         for unit in UNITS:
             text = unit * (20_000 // len(unit)) + "\0"
-            given = text if isinstance(compiled.pattern, str) else text.encode()
+            sample_text = text if isinstance(compiled.pattern, str) else text.encode()
             start = time.process_time()
-            getattr(compiled, use)(*([""] if use == "sub" else []), given)
+            getattr(compiled, use)(*([""] if use == "sub" else []), sample_text)
             assert time.process_time() - start < 0.1, (place, compiled.pattern, unit)

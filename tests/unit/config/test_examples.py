@@ -82,12 +82,12 @@ def test_the_list_has_every_example_with_its_data_set(capsys):
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [(["flagshp"], "did you mean flagship?"), (["digits", "--set", "seed=1"], "Save the example")],
 )
-def test_a_wrong_request_prints_no_example(words, message, capfd, monkeypatch):
+def test_a_wrong_request_prints_no_example(argv, message, capfd, monkeypatch):
     monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
-    assert run_command_line(["config", "--example", *words]) == 2
+    assert run_command_line(["config", "--example", *argv]) == 2
     output = capfd.readouterr()
     assert not output.out
     assert message in output.err
@@ -99,9 +99,9 @@ def test_check_warns_of_missing_data_without_torch():
         "print(run(sys.argv[1:]), run([*sys.argv[1:], '--ranks=2']), run(['data', 'digits']), "
         "{'torch', 'mpi4py'} & set(sys.modules))"
     )
-    words = ["check", "configs/flagship.toml", "--set", f"data.root={Path.cwd()}"]
+    argv = ["check", "configs/flagship.toml", "--set", f"data.root={Path.cwd()}"]
     done = subprocess.run(
-        [sys.executable, "-c", code, *words], cwd=ROOT, capture_output=True, text=True, timeout=60
+        [sys.executable, "-c", code, *argv], cwd=ROOT, capture_output=True, text=True, timeout=60
     )
     assert "valid, but its data are missing" in done.stdout
     assert done.stdout.endswith("0 65 0 set()\n")
@@ -125,7 +125,7 @@ def test_missing_data_are_looked_for_in_the_environment_of_the_job(tmp_path):
         NamedColumns(train="a", test="b", targets="y"),
     ],
 )
-def test_own_files_are_missed_without_a_command(data):
+def test_missing_user_files_are_reported_without_a_download_command(data):
     touch("a")
     assert data.missing().startswith(f"data not found in {Path.cwd()}: b. Set data.root")
     assert "hpctrain data" not in data.missing()
@@ -134,7 +134,7 @@ def test_own_files_are_missed_without_a_command(data):
 
 
 @pytest.mark.parametrize(
-    ("key", "given", "advice"),
+    ("key", "typed_name", "advice"),
     [
         ("model.kind", "transformers.AutoModel.from_pretrained", "transformers:AutoModel.from_pre"),
         ("model.kind", "torchvision.models.resnet18", "torchvision.models:resnet18"),
@@ -144,10 +144,10 @@ def test_own_files_are_missed_without_a_command(data):
         ("evaluate.metrics", "my-scores.f1", None),
     ],
 )
-def test_only_a_valid_spelling_is_advised(key, given, advice):
+def test_only_a_valid_spelling_is_advised(key, typed_name, advice):
     with pytest.raises(ConfigError) as error:
-        load(None, [f"{key}={given}"])
-    message = str(error.value).partition(f'"{given}"')[2]
+        load(None, [f"{key}={typed_name}"])
+    message = str(error.value).partition(f'"{typed_name}"')[2]
     assert f'"{advice}' in message if advice else "write" not in message
 
 

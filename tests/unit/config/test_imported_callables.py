@@ -1,4 +1,4 @@
-"""Functions that a configuration names: which are called, and which are named or refused before."""
+"""Functions named in a configuration are called, reported or refused by their origin."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hpctrain.errors import ConfigError
 
 
 @pytest.fixture
-def here(tmp_path, monkeypatch):
+def workdir(tmp_path, monkeypatch):
     """The working directory, with modules in it that nobody has loaded."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -26,7 +26,7 @@ def here(tmp_path, monkeypatch):
     "kind",
     ["os:system", "subprocess:run", "builtins:eval", "own_one:system", "own_one:hidden"],
 )
-def test_python_s_own_functions_are_not_called(kind, here):
+def test_standard_library_functions_are_not_called(kind, workdir):
     Path("own_one.py").write_text(
         "from functools import partial\nfrom os import system\nhidden = partial(system, 'true')\n"
     )
@@ -44,7 +44,7 @@ def test_python_s_own_functions_are_not_called(kind, here):
         ("torch.utils.data:default_collate", ([],)),
     ],
 )
-def test_functions_of_people_and_packages_are_called(kind, arguments, here):
+def test_user_and_package_functions_are_called(kind, arguments, workdir):
     Path("own_two.py").write_text(
         "from functools import lru_cache, partial\nfrom operator import itemgetter\n"
         "from collections import OrderedDict\n"
@@ -54,18 +54,18 @@ def test_functions_of_people_and_packages_are_called(kind, arguments, here):
     assert callable(load_function("data.collate", kind, *arguments))
 
 
-def test_a_place_where_everybody_may_put_files_brings_no_modules(here):
+def test_no_module_is_imported_from_a_world_writable_directory(workdir):
     Path("own_three.py").write_text("def make(): ...\n")
-    here.chmod(0o1777)
+    workdir.chmod(0o1777)
     with pytest.raises(ConfigError, match=r"No module named 'own_three'.*such as /tmp"):
         load_function("data", "own_three:make")
-    here.chmod(0o755)
+    workdir.chmod(0o755)
     assert callable(load_function("data", "own_three:make"))
 
 
-def test_functions_from_elsewhere_are_named_and_not_loaded(here):
+def test_functions_from_elsewhere_are_named_and_not_loaded(workdir):
     Path("own_four.py").write_text("raise SystemExit\n")
-    near = here / "runs"
+    near = workdir / "runs"
     near.mkdir()
     tree = {
         "data": {"kind": "own_four:make", "collate": "yaml_of_nobody:x"},
@@ -73,6 +73,6 @@ def test_functions_from_elsewhere_are_named_and_not_loaded(here):
         "optimiser": {"kind": "torch.optim:RMSprop", "group": [{}, {"kind": "nobodys:x"}]},
         "lr": {"schedule": "cosine"},
     }
-    found = list(functions_from_elsewhere(tree, near))
-    assert found[0].startswith('optimiser.kind = "torch.optim:RMSprop" (/')
-    assert found[1:] == ['optimiser.group.kind = "nobodys:x"', 'data.collate = "yaml_of_nobody:x"']
+    names = list(functions_from_elsewhere(tree, near))
+    assert names[0].startswith('optimiser.kind = "torch.optim:RMSprop" (/')
+    assert names[1:] == ['optimiser.group.kind = "nobodys:x"', 'data.collate = "yaml_of_nobody:x"']

@@ -1,4 +1,4 @@
-"""What a program gives in a dictionary: functions, classes, arrays, and what cannot be kept."""
+"""Functions, classes and arrays in a configuration dictionary, and objects that are refused."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Made:
     def net(self, spec): ...
 
 
-def given(**tables):
+def load_with(**tables):
     tree = {
         "data": {"kind": "synthetic"},
         "model": {"kind": net},
@@ -48,7 +48,7 @@ def given(**tables):
 
 
 def test_functions_and_classes_are_written_down_by_name(tmp_path):
-    run = given(
+    run = load_with(
         model={"kind": net, "args": {"width": 8}},
         optimiser={"kind": torch.optim.RMSprop},
         lr={"base": 0.1, "schedule": half},
@@ -63,7 +63,7 @@ def test_functions_and_classes_are_written_down_by_name(tmp_path):
 
 
 def test_values_of_python_and_its_libraries_are_plain_ones():
-    run = given(
+    run = load_with(
         data={"kind": "synthetic", "root": Path("a/b"), "n_train": np.int64(96)},
         model={"kind": "mlp", "widths": (8, 4)},
         lr={"base": torch.tensor(0.5), "schedule": "step", "milestones": np.array([1.0, 2.0])},
@@ -77,7 +77,7 @@ def test_values_of_python_and_its_libraries_are_plain_ones():
 @pytest.mark.parametrize(
     ("model", "message"),
     [
-        ({"kind": lambda spec: None}, "model.kind is a lambda. A run writes down the name"),
+        ({"kind": lambda spec: None}, "model.kind is a lambda. A run saves the name"),
         ({"kind": Made().net}, "model.kind is Made.net. A run"),
         ({"kind": functools.partial(net, width=3)}, "arguments of its own go into args"),
         ({"kind": replaced}, "an earlier net, which has been replaced since"),
@@ -87,9 +87,9 @@ def test_values_of_python_and_its_libraries_are_plain_ones():
         ({"kind": net, "args": {"weights": np.ones(2)}}, "holds numbers, texts and lists"),
     ],
 )
-def test_what_a_run_could_not_find_again_is_refused(model, message):
+def test_objects_that_cannot_be_imported_again_are_refused(model, message):
     with pytest.raises(ConfigError) as caught:
-        given(model=model)
+        load_with(model=model)
     assert message in str(caught.value)
 
 
@@ -97,7 +97,7 @@ def test_a_function_inside_another_is_refused():
     def inner(spec): ...
 
     with pytest.raises(ConfigError, match="outside of other functions"):
-        given(model={"kind": inner})
+        load_with(model={"kind": inner})
 
 
 def test_functions_of_a_notebook_are_not_looked_for_elsewhere():
@@ -114,14 +114,14 @@ def test_tab_shows_what_there_is_to_call():
 
 
 @pytest.mark.parametrize(
-    ("user", "cores", "library", "words"),
+    ("user", "cores", "library", "argv"),
     [
         (0, 2, "Open MPI v5.0.11", "mpirun --allow-run-as-root --oversubscribe -n 4"),
         (1000, 16, "Open MPI v5.0.11", "mpirun -n 4"),
         (0, 2, "MPICH Version: 5.0.2", "mpirun -n 4"),
     ],
 )
-def test_the_next_command_works_for_root_and_on_few_cores(user, cores, library, words, monkeypatch):
+def test_the_next_command_works_for_root_and_on_few_cores(user, cores, library, argv, monkeypatch):
     monkeypatch.setattr("os.getuid", lambda: user)
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(cores)))
-    assert mpirun(4, library) == words
+    assert mpirun(4, library) == argv

@@ -1,4 +1,4 @@
-"""What a start with other settings does to a run that is complete, and what it says of one."""
+"""Relaunching an existing run with other settings: changes are reported, or refused if complete."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def test_a_run_that_auto_finds_keeps_its_settings(tmp_path, monkeypatch):
     for number, settings in enumerate(([*SMALL, "lr.base=0.01", "train.steps=300"], []), start=1):
         options = Options(resume="auto", walltime_s=0.001)
         run_threads(1, lambda comm, s=settings, o=options: run_on(World(comm), load(None, s), o))
-        kept = load("runs/digits-001/config.toml").run
-        assert (kept.lr.base, kept.model.kind, kept.train.steps) == (0.01, "mlp", 300)
+        saved = load("runs/digits-001/config.toml").run
+        assert (saved.lr.base, saved.model.kind, saved.train.steps) == (0.01, "mlp", 300)
         assert read_status(Path("runs/digits-001")).attempt == number
 
 
@@ -45,8 +45,8 @@ def test_a_run_writes_down_how_its_images_were_scaled(tmp_path, monkeypatch):
     images = write_mnist(tmp_path)["train-images-idx3-ubyte"]
     keys = ["data.kind=idx", f"data.root={tmp_path}"]
     assert train(tmp_path / "run", *keys) == 2
-    found = load(tmp_path / "run/config.toml").run.data
-    assert [*found.mean, *found.std] == pytest.approx([images.mean() / 255, images.std() / 255])
+    result = load(tmp_path / "run/config.toml").run.data
+    assert [*result.mean, *result.std] == pytest.approx([images.mean() / 255, images.std() / 255])
     assert train(tmp_path / "run", *keys) == 2, "the same settings"
 
 
@@ -55,14 +55,14 @@ def test_a_start_that_makes_no_step_changes_no_file(tmp_path):
     assert train(run, "train.steps=3") == 3
 
     def files():
-        found = [path for path in run.rglob("*") if path.is_file() and path.parent.name != "logs"]
-        return {path: path.read_bytes() for path in found if "claims" not in path.parts}
+        result = [path for path in run.rglob("*") if path.is_file() and path.parent.name != "logs"]
+        return {path: path.read_bytes() for path in result if "claims" not in path.parts}
 
     written = files()
     for length in ("train.steps=2", "train.steps=3"):
         assert train(run, length) == 3
         assert files() == written
-        with pytest.raises(Exception, match=r"whole length, .* lr.base = 0.1, not 0.5"):
+        with pytest.raises(Exception, match=r"is complete, .* lr.base = 0.1, not 0.5"):
             train(run, "lr.base=0.5", length)
     status = run / "status.json"
     status.write_text(status.read_text().replace('"complete"', '"stopped"'))
@@ -71,18 +71,18 @@ def test_a_start_that_makes_no_step_changes_no_file(tmp_path):
     assert (run / "config.toml").read_bytes() == written[run / "config.toml"]
 
 
-def test_settings_that_change_are_told_from_their_first_step_on(tmp_path, capsys):
+def test_changed_settings_are_reported_from_their_first_step_on(tmp_path, capsys):
     run = tmp_path / "run"
     train(run, "data.prefetch=0")
     train(run, "train.steps=4", "lr.base=0.05", "record.every_steps=1", "record.progress=plain")
-    words = "lr.base 0.1 -> 0.05, train.steps 2 -> 4 from step 3"
-    assert words in capsys.readouterr().out
-    assert f"changed      {words}\n" in status_text.status(run)
-    assert words in status_text.logs(run)
+    argv = "lr.base 0.1 -> 0.05, train.steps 2 -> 4 from step 3"
+    assert argv in capsys.readouterr().out
+    assert f"changed      {argv}\n" in status_text.status(run)
+    assert argv in status_text.logs(run)
     history = load_history(run)
-    assert history.changes == [(3, words)]
+    assert history.changes == [(3, argv)]
     assert history.changed_at("samples") == [3 * 64]
-    assert f"dotted line: {words.replace('>', '&gt;')}" in page([history], [""])
+    assert f"dotted line: {argv.replace('>', '&gt;')}" in page([history], [""])
 
     # What was trained since the checkpoint is lost, and with it the change.
     shutil.rmtree(run / "checkpoints/step-00000004")
@@ -90,7 +90,7 @@ def test_settings_that_change_are_told_from_their_first_step_on(tmp_path, capsys
     assert [text for _, text in load_history(run).changes] == ["train.steps 2 -> 5 from step 3"]
 
 
-def test_other_settings_want_another_folder(tmp_path, monkeypatch):
+def test_a_complete_run_refuses_other_settings(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run = Path("runs/digits")
     assert train(run) == 2
@@ -100,23 +100,23 @@ def test_other_settings_want_another_folder(tmp_path, monkeypatch):
     assert isinstance(refused.value.__cause__, UsageError)
     assert (run / "config.toml").read_text() == written
     assert train(run, "record.every_steps=7", "data.prefetch=0") == 2, "the same model"
-    assert train(run, "lr.base=0.01", "train.steps=3") == 3, "a longer run goes on"
+    assert train(run, "lr.base=0.01", "train.steps=3") == 3, "a longer run resumes"
 
     monkeypatch.setenv("PATH", str(tmp_path))  # no scheduler of this place is asked
-    words = ["submit", "--scheduler=slurm", "--dry-run", *(f"--set={text}" for text in SMALL[:2])]
+    argv = ["submit", "--scheduler=slurm", "--dry-run", *(f"--set={text}" for text in SMALL[:2])]
     for folder, seeds in (("digits", []), ("digits-seed-0", ["--seeds=0"])):
         run = run.rename(run.with_name(folder))
-        done = CliRunner().invoke(app, [*words, "--set=train.steps=3", "--set=lr.base=0.3", *seeds])
+        done = CliRunner().invoke(app, [*argv, "--set=train.steps=3", "--set=lr.base=0.3", *seeds])
         with pytest.raises(UsageError, match="Give another folder"):
             raise done.exception
 
     Path("digits.toml").write_text(to_toml(load(None, SMALL).run))
     started = []
     monkeypatch.setattr(
-        "hpctrain.launch.sweep._run", lambda words, variables: started.append(words[-2]) or 0
+        "hpctrain.launch.sweep._run", lambda argv, variables: started.append(argv[-2]) or 0
     )
     for steps, count in ((3, 1), (9, 2)):
-        more = [f"--set=train.steps={steps}", "--set=lr.base=0.01"]
-        done = CliRunner().invoke(app, ["sweep", "digits.toml", "--seeds=0,1", *more])
+        extra = [f"--set=train.steps={steps}", "--set=lr.base=0.01"]
+        done = CliRunner().invoke(app, ["sweep", "digits.toml", "--seeds=0,1", *extra])
         assert (done.exit_code, len(started)) == (0, count), "complete, but not of that length"
         started.clear()

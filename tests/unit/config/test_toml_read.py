@@ -1,4 +1,4 @@
-"""Configurations as a person mistypes them, and what the answer must say to write."""
+"""Mistyped configurations, and the corrections that their error messages must suggest."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ epochs = 1
 """
 BASE, LAST = "base = 0.1", "epochs = 1"
 
-SLIPS = [
+TYPOS = [
     # TOML
     (BASE, "base=0,1", 6, "write: base=0.1"),
     (BASE, "base = .1", 6, "write: base = 0.1"),
     (BASE, "base: 0.1", 6, "write: base = 0.1"),
     (BASE, "base = 0.1;", 6, "write: base = 0.1"),
     (BASE, "base = 0.2 / 2", 6, "write the result"),
-    (BASE, "base = 0.1\nbase = 0.2", 7, "base stands there twice, first on line 6"),
+    (BASE, "base = 0.1\nbase = 0.2", 7, "base is given twice, first on line 6"),
     ('"digits"', "“digits”", 2, 'write: kind = "digits"'),
     ('"digits"', "„digits“", 2, 'write: kind = "digits"'),
     ('"digits"', "digits", 2, 'write: kind = "digits"'),
@@ -43,13 +43,13 @@ SLIPS = [
         "[train]",
         '[lr]\nschedule = "cosine"\n[train]',
         9,
-        "[lr] stands there twice, first on line 5",
+        "[lr] is given twice, first on line 5",
     ),
     # keys of other programs, and in another table
     ("batch_global", "batch_size", 8, 'unknown key batch.batch_size; did you mean "batch_global"?'),
     ("base", "lr", 6, 'unknown key lr.lr; did you mean "base"?'),
     ("epochs", "max_epochs", 10, 'did you mean "epochs"?'),
-    ("[train]", "[optimizer]\n[train]", 9, 'did you mean "optimiser"?'),
+    ("[train]", "[optim]\n[train]", 9, 'did you mean "optimiser"?'),
     (LAST, "epochs = 1\nmomentum = 0.9", 11, 'did you mean "momentum" in [optimiser]?'),
     (LAST, "epochs = 1\nseed = 3", 11, 'did you mean "seed" above all tables?'),
     (LAST, "epochs = 1\ngpus = 4", 11, "the launcher says how many"),
@@ -71,21 +71,21 @@ SLIPS = [
 ]
 
 
-@pytest.mark.parametrize(("right", "typed", "line", "answer"), SLIPS)
+@pytest.mark.parametrize(("right", "typed", "line", "answer"), TYPOS)
 def test_the_answer_names_the_line_and_what_to_write(tmp_path, right, typed, line, answer):
     assert right in FILE
     path = tmp_path / "a.toml"
     path.write_text(FILE.replace(right, typed, 1))
     with pytest.raises(ConfigError) as caught:
         load(path)
-    said = str(caught.value)
-    assert said.startswith(f"{path}, line {line}: " if line else f"{path}: "), said
-    assert answer in said
-    assert said.count(str(path)) == 1, "one mistake, one message"
-    assert "pattern" not in said
+    message = str(caught.value)
+    assert message.startswith(f"{path}, line {line}: " if line else f"{path}: "), message
+    assert answer in message
+    assert message.count(str(path)) == 1, "one mistake, one message"
+    assert "pattern" not in message
 
 
-def test_on_the_command_line_and_in_python_the_whole_key_is_told():
+def test_hints_for_set_and_dictionaries_give_the_full_key():
     with pytest.raises(
         ConfigError, match=r'--set: unknown key epochs; did you mean "train.epochs"'
     ):

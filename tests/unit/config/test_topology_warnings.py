@@ -1,4 +1,4 @@
-"""Methods that a layout leaves idle, and what is refused before a job is queued."""
+"""Warnings for methods that a job layout makes ineffective, and checks before submission."""
 
 from __future__ import annotations
 
@@ -65,23 +65,23 @@ def test_top_k_acts_between_the_gpus_of_a_node():
 
 
 @pytest.mark.parametrize(
-    ("name", "nodes", "ranks", "overrides", "words"),
+    ("name", "nodes", "ranks", "overrides", "fragment"),
     [
         ("full", 1, 1, [], "one rank: the [[sync]] rules do nothing"),
-        ("flagship", 4, 1, [HOROVOD], "Horovod has no dense sum"),
+        ("flagship", 4, 1, [HOROVOD], "Horovod has no dense all-reduce"),
         ("full", 100, 2, [], "will be refused: batch.batch_global = 128 leaves"),
         ("full", 1, 4, ["topology.groups=size:2"], "would cut a replica"),
         ("full", 2, 2, ["topology.groups=[[0, 1]]"], "no group has rank(s) 2, 3"),
         ("fashion-gossip", 3, 1, ['sync=[{kind="gossip", matrix=[[1.0]]}]'], "are 3 replicas"),
     ],
 )
-def test_other_warnings(name, nodes, ranks, overrides, words):
+def test_other_warnings(name, nodes, ranks, overrides, fragment):
     (text,) = warnings(name, nodes, ranks, *overrides)
-    assert words in text
+    assert fragment in text
 
 
 @pytest.mark.parametrize(
-    ("overrides", "words"),
+    ("overrides", "fragment"),
     [
         ([*ASYNCHRONOUS, "lr.kind=adascale", "lr.reference_batch=8"], '"adascale" compares'),
         ([*ASYNCHRONOUS, "batch.measure=on"], 'batch.measure = "on" compares'),
@@ -94,17 +94,17 @@ def test_other_warnings(name, nodes, ranks, overrides, words):
         (["exchange.kind=topk", HOROVOD, "train.device=cuda"], "on GPUs every rank"),
     ],
 )
-def test_loading_refuses_what_no_start_would_take(overrides, words):
+def test_loading_refuses_what_no_start_would_take(overrides, fragment):
     with pytest.raises(ConfigError) as raised:
         load(CONFIGS / "fashion-cnn.toml", overrides)
-    assert words in str(raised.value)
+    assert fragment in str(raised.value)
 
 
 @pytest.mark.parametrize(
-    ("groups", "words"), [("racks", "choose node, numa"), ("[[0, 1], [1]]", "must not overlap")]
+    ("groups", "fragment"), [("racks", "choose node, numa"), ("[[0, 1], [1]]", "must not overlap")]
 )
-def test_loading_refuses_groups_that_fit_no_machine(groups, words):
-    with pytest.raises(ConfigError, match=words):
+def test_loading_refuses_groups_that_fit_no_machine(groups, fragment):
+    with pytest.raises(ConfigError, match=fragment):
         load(CONFIGS / "full.toml", [f"topology.groups={groups}"])
 
 

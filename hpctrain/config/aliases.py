@@ -1,0 +1,59 @@
+"""Translate alternative spellings and renamed keys of a configuration to their canonical names.
+
+Each layer (a file, its bases, `--set`, a dictionary) is translated before it is merged, so layers
+may use different spellings, and a run's saved config.toml always has the canonical ones.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hpctrain.errors import ConfigError
+
+SECTION_ALIASES = {"optimizer": "optimiser", "regularizer": "regulariser"}
+"""Maps the American spelling of a section's name to the canonical one."""
+RENAMED_KEYS = {("train", "autocast"): ("precision", {"off": "float32"})}
+"""Maps a (section, key) of release 0.1.0 to its current key and to its renamed values."""
+
+
+def canonical_key(dotted: str) -> tuple[str, ...]:
+    """Split a dotted key into its parts, with the section's canonical spelling. Local."""
+    section, *rest = (part.strip() for part in dotted.split("."))
+    return SECTION_ALIASES.get(section, section), *rest
+
+
+def resolve_aliases(layer: dict[str, Any], label: str) -> dict[str, Any]:
+    """Return a copy of a configuration layer with canonical sections, keys and kinds. Local.
+
+    Raises:
+        ConfigError: The layer, which messages call `label`, has both spellings of a section.
+    """
+    for alias, name in SECTION_ALIASES.items():
+        if alias in layer and name in layer:
+            raise ConfigError(
+                f'{label}: "{alias}" and "{name}" are two spellings of the same section, and both '
+                "are given; use one spelling throughout"
+            )
+    layer = {SECTION_ALIASES.get(name, name): section for name, section in layer.items()}
+    if isinstance(exchange := layer.get("exchange"), dict) and exchange.get("kind") == "quantize":
+        layer["exchange"] = exchange | {"kind": "quantise"}
+    for (name, old), (new, values) in RENAMED_KEYS.items():
+        if isinstance(section := layer.get(name), dict) and old in section:
+            rest = dict(section)
+            value = rest.pop(old)
+            value = values.get(value, value) if isinstance(value, str) else value
+            layer[name] = {new: value} | rest
+    return layer
+
+
+def add_aliases_to_schema(schema: dict[str, Any]) -> None:
+    """Make a configuration's JSON schema accept the aliases and renamed keys, in place. Local."""
+    properties, definitions = schema["properties"], schema["$defs"]
+    schema["patternProperties"] = {f"^{a}$": properties[n] for a, n in SECTION_ALIASES.items()}
+    quantise = definitions["Quantise"]
+    keys = quantise["properties"] | {"kind": {"const": "quantize"}}
+    properties["exchange"]["oneOf"].append(quantise | {"properties": keys, "required": ["kind"]})
+    for (name, old), (new, values) in RENAMED_KEYS.items():
+        keys = definitions[properties[name]["$ref"].rpartition("/")[2]]["properties"]
+        allowed = [*values, *(value for value in keys[new]["enum"] if value not in values.values())]
+        keys[old] = {"enum": allowed, "deprecated": True, "description": f"Now `{new}`."}
