@@ -1,11 +1,12 @@
-"""Trainings with a loop of one's own, and a fault in each: do all end with the same bits?
+"""Inject faults into a custom training loop, and check that its weights stay bitwise equal.
 
-    python -m benchmarks.faults.custom_loop_faults [--count 60] [--seed 0] [--fault NAME] [--out FILE.json]
+    python -m benchmarks.faults.custom_loop_faults [--count 60] [--seed 0] [--fault NAME]
+        [--out FILE.json]
 
-Each is `faults/own_script.py` on 1 or 2 ranks, on a small disk of its own (root: a tmpfs that ends
-with this process). At a random step one of 20 faults happens, each equally often. Then the same
-command is started again until the training is complete, and its weights are compared bit by bit
-with those of one that nothing happened to. Results are added to those in FILE.json.
+Each trial runs `harness/custom_loop_train.py` on 1 or 2 ranks, on its own small disk (needs root: a
+tmpfs that ends with this process). At a random step one of 20 faults is injected, each equally
+often. The same command is then relaunched until the training is complete, and its weights are
+compared bitwise with those of an undisturbed run. Results are added to those in FILE.json.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from benchmarks.machine import describe_machine
+from benchmarks.faults.harness.disk import enter_own_mounts
+from benchmarks.faults.harness.results_file import load_results, save_results
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "benchmarks" / "faults" / "harness" / "custom_loop_train.py"
@@ -33,25 +35,25 @@ DISK = "size=32m,nr_inodes=4000"
 STEPS = 120
 HANGS_S = 300.0
 STARTS = 6
-"""More starts than that are a failure."""
+"""A training that needs more launches than this has failed."""
 
 
 class Training:
-    """One run folder on a disk of its own, and the job that trains in it."""
+    """A run directory on its own small disk, and the local job that trains in it."""
 
-    def __init__(self, folder: Path, ranks: int, chance: random.Random) -> None:
-        self.folder, self.ranks, self.chance = folder, ranks, chance
+    def __init__(self, folder: Path, ranks: int, rng: random.Random) -> None:
+        self.folder, self.ranks, self.chance = folder, ranks, rng
         self.disk = folder / "disk"
         self.run, self.digest = self.disk / "run", folder / "digest"
         self.repairs: list[Callable[[], object]] = []
-        """What is done before the next start."""
+        """Actions that undo the fault before the next launch."""
         self.left: list[int] = []
-        """Processes that lived on after their job."""
+        """Ids of the processes that outlived their job."""
         self.exits: list[int] = []
 
     @contextlib.contextmanager
     def on_disk(self) -> Iterator[None]:
-        """With its disk, which is gone afterwards."""
+        """Mount the trial's tmpfs, and unmount it on exit."""
         self.disk.mkdir(parents=True)
         subprocess.run(["mount", "-t", "tmpfs", "-o", DISK, "tmpfs", str(self.disk)], check=True)
         try:
@@ -61,19 +63,17 @@ class Training:
             subprocess.run(["umount", "--recursive", "--lazy", str(self.disk)], check=True)
 
     def start(self, **environment: str) -> None:
-        """As a person would."""
+        """Launch the training script with `hpctrain run`, as a user would."""
         (self.folder / "tmp").mkdir(exist_ok=True)
         self.log = self.folder / f"start-{len(self.exits)}.txt"
         run = [sys.executable, "-m", "hpctrain", "run", "--out", str(self.run), "--"]
+        variables = {"OMP_NUM_THREADS": "1", "TMPDIR": str(self.folder / "tmp")}
         with self.log.open("w") as log:
             self.job = subprocess.Popen(
                 [str(ROOT / "tools" / "launch"), str(self.ranks), "--"]
                 + [*run, sys.executable, str(SCRIPT), str(self.digest)],
                 cwd=self.folder,
-                env=os.environ
-                | {"OMP_NUM_THREADS": "1", "TMPDIR": str(self.folder / "tmp")}
-                | {"PYTHONPATH": str(ROOT)}
-                | environment,
+                env=os.environ | variables | {"PYTHONPATH": str(ROOT)} | environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -81,25 +81,28 @@ class Training:
             )
 
     def said(self, word: str) -> list[str]:
-        """What stands behind this word in the lines of the present start."""
+        """Return the last word of each line of the current log that starts with `word`."""
         lines = self.log.read_text(errors="replace").splitlines()
         return [line.split()[-1] for line in lines if line.startswith(word)]
 
+    def rank_pids(self) -> list[int]:
+        """Return the process ids that the ranks of the current launch have printed."""
+        return [int(pid) for pid in self.said("LOADING")]
+
     def wait_until(self, happened: Callable[[], object]) -> None:
-        """Or until the job is over."""
-        until = time.monotonic() + HANGS_S
-        while not happened() and self.job.poll() is None and time.monotonic() < until:
+        """Wait until a condition holds, the job exits or the timeout expires."""
+        deadline = time.monotonic() + HANGS_S
+        while not happened() and self.job.poll() is None and time.monotonic() < deadline:
             time.sleep(0.002)
 
     def finish(self) -> None:
-        """Wait for the job's end; what is left of it after 15 s is noted and killed."""
+        """Wait for the job to exit; record and kill ranks that are still alive 15 s later."""
         try:
             self.exits.append(self.job.wait(HANGS_S))
         except subprocess.TimeoutExpired:
             self.exits.append(-1000)
-        ranks = [int(one) for one in self.said("LOADING")]
-        until = time.monotonic() + 15
-        while any(map(runs, ranks)) and time.monotonic() < until:
+        ranks, deadline = self.rank_pids(), time.monotonic() + 15
+        while any(map(runs, ranks)) and time.monotonic() < deadline:
             time.sleep(0.05)
         self.left += filter(runs, ranks)
         self.end()
@@ -108,24 +111,24 @@ class Training:
         self.repairs = []
 
     def end(self) -> None:
-        """Kill what is there of the present start."""
-        for process in filter(runs, [self.job.pid, *map(int, self.said("LOADING"))]):
+        """Kill the launcher and the ranks of the current launch."""
+        for process in filter(runs, [self.job.pid, *self.rank_pids()]):
             os.kill(process, signal.SIGKILL)
         self.job.wait()
 
-    def send(self, asked: signal.Signals, to: str, times: int = 1) -> None:
-        """To "mpirun", to a "rank", or to "all" ranks; several times within a second."""
-        ranks = [int(one) for one in self.said("LOADING")]
+    def send(self, signum: signal.Signals, to: str, times: int = 1) -> None:
+        """Signal "mpirun", one random "rank" or "all" ranks, `times` times within a second."""
+        ranks = self.rank_pids()
         chosen = {"mpirun": [self.job.pid], "all": ranks, "rank": [self.chance.choice(ranks)]}[to]
         for _ in range(times):
             for process in chosen:
                 if runs(process):
-                    os.kill(process, asked)
+                    os.kill(process, signum)
             time.sleep(self.chance.uniform(0.05, 0.5) if times > 1 else 0)
 
 
 def runs(process: int) -> bool:
-    """Whether it is there, and not only waits for its parent to ask how it ended."""
+    """Return True if a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
@@ -133,25 +136,25 @@ def runs(process: int) -> bool:
 
 
 def kill_in_a_save(training: Training) -> None:
-    """While a checkpoint is being written."""
+    """Kill one rank while a checkpoint is being written."""
     checkpoints = training.run / "checkpoints"
     training.wait_until(lambda: any(checkpoints.glob("*.tmp-*")))
     training.send(signal.SIGKILL, "rank")
 
 
-def in_an_evaluation(asked: signal.Signals) -> Callable[[Training], None]:
-    """A request to stop between two epochs."""
+def in_an_evaluation(signum: signal.Signals) -> Callable[[Training], None]:
+    """Return a fault that sends a stop signal during the evaluation between two epochs."""
 
-    def happens(training: Training) -> None:
+    def inject(training: Training) -> None:
         before = len(training.said("EVALUATING"))
         training.wait_until(lambda: len(training.said("EVALUATING")) > before)
-        training.send(asked, "rank")
+        training.send(signum, "rank")
 
-    return happens
+    return inject
 
 
 def fill(training: Training, *, files: bool, seconds: float | None = None) -> None:
-    """No byte or no name is left on the disk, for some seconds or until the job's end."""
+    """Use up the disk's bytes or inodes, for some seconds or until the job exits."""
     full = training.disk / "full"
     full.mkdir()
     with contextlib.suppress(OSError):
@@ -165,7 +168,7 @@ def fill(training: Training, *, files: bool, seconds: float | None = None) -> No
 
 
 def make_read_only(training: Training) -> None:
-    """The run folder, until the job's end."""
+    """Remount the run directory read-only until the job exits."""
     run = str(training.run)
     subprocess.run(["mount", "--bind", run, run], check=True)
     subprocess.run(["mount", "-o", "remount,bind,ro", run], check=True)
@@ -173,14 +176,14 @@ def make_read_only(training: Training) -> None:
 
 
 def delete(folder: Path) -> None:
-    """Also where somebody writes into it meanwhile."""
+    """Delete a directory, retrying if a process writes into it meanwhile."""
     while folder.exists():
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def stand_still(training: Training) -> None:
-    """One rank, for 3 s."""
-    process = int(training.chance.choice(training.said("LOADING")))
+    """Suspend one random rank for 3 s with SIGSTOP."""
+    process = training.chance.choice(training.rank_pids())
     os.kill(process, signal.SIGSTOP)
     time.sleep(3)
     os.kill(process, signal.SIGCONT)
@@ -188,31 +191,31 @@ def stand_still(training: Training) -> None:
 
 KILL, TERM, INT, USR1 = signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1
 FAULTS: dict[str, Callable[[Training], object]] = {
-    "a rank is killed": lambda one: one.send(KILL, "rank"),
+    "a rank is killed": lambda t: t.send(KILL, "rank"),
     "a rank is killed in a save": kill_in_a_save,
-    "mpirun is killed": lambda one: one.send(KILL, "mpirun"),
-    "SIGTERM to mpirun": lambda one: one.send(TERM, "mpirun"),
-    "Ctrl-C twice": lambda one: one.send(INT, "mpirun", 2),
-    "SIGUSR1 to mpirun twice": lambda one: one.send(USR1, "mpirun", 2),
-    "SIGTERM to a rank twice": lambda one: one.send(TERM, "rank", 2),
-    "SIGTERM to all ranks twice": lambda one: one.send(TERM, "all", 2),
+    "mpirun is killed": lambda t: t.send(KILL, "mpirun"),
+    "SIGTERM to mpirun": lambda t: t.send(TERM, "mpirun"),
+    "Ctrl-C twice": lambda t: t.send(INT, "mpirun", 2),
+    "SIGUSR1 to mpirun twice": lambda t: t.send(USR1, "mpirun", 2),
+    "SIGTERM to a rank twice": lambda t: t.send(TERM, "rank", 2),
+    "SIGTERM to all ranks twice": lambda t: t.send(TERM, "all", 2),
     "SIGUSR1 in an evaluation": in_an_evaluation(USR1),
     "SIGTERM in an evaluation": in_an_evaluation(TERM),
-    "SIGUSR1 while loading": lambda one: one.send(USR1, "rank"),
-    "disk full for a moment": lambda one: fill(one, files=False, seconds=1),
-    "disk full": lambda one: fill(one, files=False),
-    "no inodes left": lambda one: fill(one, files=True),
+    "SIGUSR1 while loading": lambda t: t.send(USR1, "rank"),
+    "disk full for a moment": lambda t: fill(t, files=False, seconds=1),
+    "disk full": lambda t: fill(t, files=False),
+    "no inodes left": lambda t: fill(t, files=True),
     "run folder read-only": make_read_only,
-    "temporary folder gone": lambda one: delete(one.folder / "tmp"),
-    "run folder deleted": lambda one: delete(one.run),
-    "checkpoints deleted": lambda one: delete(one.run / "checkpoints"),
+    "temporary folder gone": lambda t: delete(t.folder / "tmp"),
+    "run folder deleted": lambda t: delete(t.run),
+    "checkpoints deleted": lambda t: delete(t.run / "checkpoints"),
     "a rank stands still": stand_still,
-    "the clock jumps": lambda one: None,
+    "the clock jumps": lambda t: None,
 }
 
 
 def trained(training: Training, fault: str | None) -> dict[str, Any]:
-    """Start it until it is complete; the fault happens to the first start."""
+    """Inject a fault into the first launch, then relaunch until the training is complete."""
     began_s, at, environment = time.monotonic(), training.chance.randint(5, STEPS - 20), {}
     if fault == "the clock jumps":
         environment["FAULT_CLOCK_S"] = str(training.chance.choice([-86400, 86400]))
@@ -242,15 +245,15 @@ def trained(training: Training, fault: str | None) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Run the trials and add them to the record."""
+    """Run the trials and add them to the results file."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--count", type=int, default=60)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--fault", choices=FAULTS, help="only this one")
     parser.add_argument("--out", type=Path, help="JSON file that the trials are added to")
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # by which all is tidied up
-    record = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the cleanup runs
+    record = load_results(args.out)
     trials = record.setdefault("trials", [])
     faults = [args.fault] if args.fault else list(FAULTS)
     random.Random(args.seed).shuffle(faults)
@@ -261,8 +264,8 @@ def main() -> None:
             for ranks in (1, 2)
         }
         for number in range(len(trials), len(trials) + args.count):
-            chance = random.Random(f"{args.seed} {number}")
-            training = Training(folder / f"trial-{number}", chance.choice([1, 2]), chance)
+            rng = random.Random(f"{args.seed} {number}")
+            training = Training(folder / f"trial-{number}", rng.choice([1, 2]), rng)
             result = {"number": number} | trained(training, faults[number % len(faults)])
             digest = result.pop("digest")
             result["equal"] = digest is not None and digest == expected[training.ranks]
@@ -271,16 +274,11 @@ def main() -> None:
                 result["said"] = [log.read_text(errors="replace")[-3000:] for log in logs]
             trials.append(result)
             print(json.dumps(result), flush=True)
-            if args.out:
-                record["machine"] = describe_machine()
-                args.out.write_text(json.dumps(record, indent=1) + "\n")
-    good = sum(one["equal"] and not one["left"] for one in trials)
-    print(f"{good} of {len(trials)} trainings ended with the same bits")
+            save_results(args.out, record)
+    good = sum(trial["equal"] and not trial["left"] for trial in trials)
+    print(f"{good} of {len(trials)} trainings ended with bitwise identical weights")
 
 
 if __name__ == "__main__":
-    if "HPCTRAIN_OWN_MOUNTS" not in os.environ:  # whatever is mounted here ends with this process
-        os.environ["HPCTRAIN_OWN_MOUNTS"] = "1"
-        words = ["unshare", "--mount", sys.executable, "-m", "benchmarks.faults.custom_loop_faults"]
-        os.execvp("unshare", [*words, *sys.argv[1:]])
+    enter_own_mounts("benchmarks.faults.custom_loop_faults")
     main()

@@ -1,12 +1,12 @@
-"""The README's DDP script under SLURM, with one fault in each job: does it complete unattended?
+"""Measure if the README's DDP script completes unattended under SLURM after one fault.
 
     python -m benchmarks.faults.ddp_faults recovery [--ranks 2 4]      hpctrain, 12 faults
     python -m benchmarks.faults.ddp_faults comparison [--system ...]   3 systems, 8 faults, 4 ranks
-    python -m benchmarks.faults.ddp_faults tables                      print the record as tables
+    python -m benchmarks.faults.ddp_faults tables                      print the results as tables
 
 Needs root (tests/cluster), and `pip install lightning` for that baseline. Each trial has a virtual
 cluster of its own with a real SLURM and one rank on each node; `--parallel` trials run at a time.
-The script is docs/examples/ddp.py with the replacements in faults/script_trial.py, where the
+The script is docs/examples/ddp.py with the replacements in harness/script_trial.py, where the
 baselines' job script is too. The fault comes after 35 % of the steps. The final weights are
 compared with those of an undisturbed job of the same system on as many ranks.
 
@@ -14,7 +14,7 @@ The benchmark does what a site would do: it restarts a dead node, and lets a req
 after seconds instead of SLURM's two minutes. If a job ends unfinished or stalls for six minutes, it
 submits the job again and counts that as a manual resubmission.
 
-Every trial is appended to `--record`. Trials that are in the record already are skipped, unless
+Every trial is appended to `--record`. Trials that are in that file already are skipped, unless
 `--fault` names them; the tables then list every repetition.
 """
 
@@ -56,9 +56,9 @@ RECORD = ROOT / "benchmarks/results/ddp_faults.jsonl"
 SYSTEMS = {"hpctrain": "hpctrain", "lightning": "Lightning", "torchrun": "torchrun"}
 FAULT_AT = 0.35
 TOLERANCE = 1e-5
-"""For more than two ranks, where DDP sums in another order in the first step after each start."""
+"""Allowed weight difference above 2 ranks, where DDP sums in another order after each launch."""
 START_S = 600.0
-"""How long a job may take to reach the step of its fault."""
+"""Seconds that a job may take to reach the step of its fault."""
 
 Result = dict[str, Any]
 AnyTrial = ReadmeTrial | BaselineTrial
@@ -66,7 +66,7 @@ AnyTrial = ReadmeTrial | BaselineTrial
 
 @dataclass(frozen=True)
 class Fault:
-    """What is done to a job, and how the job is set up for it."""
+    """A fault to inject into a job, and the job settings that it needs."""
 
     inject: Callable[[AnyTrial], None]
     duration_s: float = 30
@@ -74,7 +74,7 @@ class Fault:
     minutes: int = 15
     """The job's time limit."""
     options: tuple[str, ...] = ()
-    """For `hpctrain submit`."""
+    """Extra options for `hpctrain submit`."""
     edits: tuple[Edit, ...] = ()
 
 
@@ -119,7 +119,7 @@ UNDISTURBED = Fault(lambda trial: None, duration_s=0)
 
 @contextlib.contextmanager
 def new_trial(system: str, ranks: int, fault: Fault) -> Iterator[AnyTrial]:
-    """A trial on a cluster of its own, with as many nodes as its job asks for."""
+    """Yield a trial on its own virtual cluster, with as many nodes as its job requests."""
     with contextlib.ExitStack() as stack:
         observed = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="probe.")))
         fills = fault.inject is fault_injection.fill_disk
@@ -168,24 +168,24 @@ def run(trial: AnyTrial, fault: Fault) -> Result:
 
 
 def largest_difference(weights: Sequence[float], expected: Sequence[float]) -> float:
-    """The largest absolute difference between two models; NaN if either has one."""
-    differences = [abs(one - other) for one, other in zip(weights, expected, strict=True)]
-    return max(differences, key=lambda one: (one != one, one))
+    """Return the largest absolute difference between two models' weights; NaN if either has one."""
+    differences = [abs(weight - other) for weight, other in zip(weights, expected, strict=True)]
+    return max(differences, key=lambda d: (d != d, d))
 
 
 def unattended(result: Result) -> bool:
-    """Whether the training completed without a manual resubmission."""
+    """Return True if the training completed without a manual resubmission."""
     return bool(result.get("complete")) and not result["resubmissions"]
 
 
 def recovered(result: Result) -> bool:
-    """Whether it also ended with the weights of the undisturbed job."""
+    """Return True if the training completed unattended with the undisturbed job's weights."""
     tolerance = TOLERANCE if result["ranks"] > 2 else 0.0
     return unattended(result) and result["difference"] <= tolerance
 
 
 def undisturbed(system: str, ranks: int) -> list[float]:
-    """The final weights of a job without a fault."""
+    """Run a job without a fault, and return its final weights."""
     with new_trial(system, ranks, UNDISTURBED) as trial:
         result = run(trial, UNDISTURBED)
         if not unattended(result) or result["starts"] != 1:
@@ -194,7 +194,7 @@ def undisturbed(system: str, ranks: int) -> list[float]:
 
 
 def measure(system: str, ranks: int, name: str, expected: list[float], logs: Path | None) -> Result:
-    """One trial. One whose fault could not be injected is recorded too, with an `error`."""
+    """Run one trial and return its result; it has an `error` if the fault was not injected."""
     result: Result = {"system": system, "ranks": ranks, "fault": name}
     began, log = time.monotonic(), ""
     try:
@@ -209,21 +209,21 @@ def measure(system: str, ranks: int, name: str, expected: list[float], logs: Pat
         print(f"{system}, {ranks} ranks, {name}: {error}", file=sys.stderr)
         result["error"] = re.sub(r"/\S+", "PATH", str(error).splitlines()[0])
     if logs:
-        words = re.sub(r"\W+", "-", name)
-        (logs / f"{system}-{ranks}-{words}-{time.strftime('%H%M%S')}.log").write_text(log)
+        slug = re.sub(r"\W+", "-", name)
+        (logs / f"{system}-{ranks}-{slug}-{time.strftime('%H%M%S')}.log").write_text(log)
     return result | {"seconds": round(time.monotonic() - began)}
 
 
 def version(system: str) -> str:
-    """The version of a baseline; for hpctrain, the last commit that changed the package."""
+    """Return a baseline's version; for hpctrain, the last commit that changed the package."""
     if system != "hpctrain":
         return metadata.version("torch" if system == "torchrun" else system)
-    words = ["git", "log", "-1", "--format=%h", "--", "hpctrain"]
-    return subprocess.run(words, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+    argv = ["git", "log", "-1", "--format=%h", "--", "hpctrain"]
+    return subprocess.run(argv, cwd=ROOT, capture_output=True, text=True).stdout.strip()
 
 
 def read(record: Path) -> list[Result]:
-    """All trials of a record, oldest first."""
+    """Return all trials in a results file, oldest first."""
     return [json.loads(line) for line in record.read_text().splitlines()] if record.exists() else []
 
 
@@ -261,14 +261,14 @@ def _table(
 
 
 def tables(results: list[Result]) -> tuple[str, str]:
-    """The recovery table and the comparison of docs/studies/faults.md, in Markdown."""
+    """Return the recovery table and the comparison table of the documentation, in Markdown."""
     by_ranks = {f"{ranks} ranks": ("hpctrain", ranks) for ranks in (2, 4)}
     by_system = {title: (system, 4) for system, title in SYSTEMS.items()}
     return _table(results, by_ranks, RECOVERY, True), _table(results, by_system, COMPARISON, False)
 
 
 def main() -> None:
-    """Run the trials that the record lacks, and print the tables."""
+    """Run the trials that the results file lacks, and print the tables."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("what", choices=["recovery", "comparison", "tables"])
     parser.add_argument("--ranks", type=int, nargs="+", choices=[2, 4], default=[2, 4])
@@ -292,17 +292,19 @@ def _run_trials(args: argparse.Namespace) -> None:
     else:
         setups, faults = [(system, 4) for system in args.system], COMPARISON
     done = {(r["system"], r["ranks"], r["fault"]) for r in read(args.record) if "error" not in r}
-    wanted = [(*setup, name) for name in args.fault or faults for setup in setups]
-    wanted = [trial for trial in wanted if args.fault or trial not in done]
-    setups = sorted({trial[:2] for trial in wanted})
+    pending = [(*setup, name) for name in args.fault or faults for setup in setups]
+    pending = [trial for trial in pending if args.fault or trial not in done]
+    setups = sorted({trial[:2] for trial in pending})
     versions = {system: version(system) for system, _ in setups}
     with ThreadPoolExecutor(args.parallel) as pool:
-        expected = dict(zip(setups, pool.map(lambda one: undisturbed(*one), setups), strict=True))
-        trials = [pool.submit(measure, *one, expected[one[:2]], args.logs) for one in wanted]
+        expected = dict(
+            zip(setups, pool.map(lambda setup: undisturbed(*setup), setups), strict=True)
+        )
+        trials = [pool.submit(measure, *key, expected[key[:2]], args.logs) for key in pending]
         for trial in as_completed(trials):
             result = trial.result()
             weights = expected[result["system"], result["ranks"]]
-            result["undisturbed_norm"] = sum(one * one for one in weights) ** 0.5
+            result["undisturbed_norm"] = sum(w * w for w in weights) ** 0.5
             result["version"] = versions[result["system"]]
             print(json.dumps(result), flush=True)
             with args.record.open("a") as file:

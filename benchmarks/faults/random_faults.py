@@ -1,9 +1,10 @@
-"""A hundred runs, something goes wrong in each: how many are trained in the end without a person?
+"""Inject one random fault into each of 100 runs, and count those that finish unattended.
 
-    python -m benchmarks.faults.random_faults [--count 100] [--beside 4] [--seed 0] [--out FILE.json]
+    python -m benchmarks.faults.random_faults [--count 100] [--beside 4] [--seed 0] [--out
+        FILE.json]
 
 Each run is submitted to a real SLURM on four virtual nodes (root; tests/cluster), with one rank on
-each. Every pair of a training and a fault (faults/happen.py) comes up equally often, at a random
+each. Every pair of a training and a fault (fault_injection.py) occurs equally often, at a random
 step. A run is good if it completes unattended and is bitwise identical to the undisturbed one.
 Steps lost are those made before the fault and repeated. The benchmark does only what a site would
 do: it restarts a dead node, and lets a requeued job start after seconds instead of two minutes.
@@ -29,14 +30,14 @@ from typing import Any
 from benchmarks.faults.harness.disk import enter_own_mounts, small_disk
 from benchmarks.faults.harness.fault_injection import FAULTS
 from benchmarks.faults.harness.hpctrain_trial import TRAININGS, HpctrainTrial
-from benchmarks.machine import describe_machine
+from benchmarks.faults.harness.results_file import load_results, save_results
 from tests.cluster.cluster import Cluster, ClusterError
 from tests.cluster.site import Site
 from tests.cluster.slurm import Slurm
 
 
 def undisturbed(trial: HpctrainTrial) -> bytes:
-    """The model of a training that nothing happens to."""
+    """Run a training without a fault, and return its final weights."""
     trial.submit(0.0, "10m")
     table = trial.finish()
     if table["JobState"] != "COMPLETED":
@@ -45,15 +46,15 @@ def undisturbed(trial: HpctrainTrial) -> bytes:
 
 
 def disturbed(trial: HpctrainTrial, fault: str, expected: bytes) -> dict[str, Any]:
-    """One run with one fault."""
-    happens, step_s, time_limit = FAULTS[fault]
+    """Run a training with one fault at a random step, and return the result."""
+    inject, step_s, time_limit = FAULTS[fault]
     at = trial.chance.randint(3, 40)
     began_s = time.monotonic()
     trial.submit(step_s, time_limit)
     while trial.step() < at and not trial.over():
         time.sleep(0.2)
     reached, before = trial.step(), len(trial.starts())
-    happens(trial)
+    inject(trial)
     table = trial.finish()
     complete = trial.complete()
     equal = complete and trial.weights() == expected
@@ -75,25 +76,25 @@ def disturbed(trial: HpctrainTrial, fault: str, expected: bytes) -> dict[str, An
 
 
 def tidy(slurm: Slurm) -> None:
-    """End what a trial left in the queue."""
+    """Cancel the jobs that an earlier trial left in the virtual cluster's queue."""
     slurm.call("scancel", "--user=root")
     slurm.until_idle(timeout_s=180)
 
 
 @contextlib.contextmanager
 def clusters(count: int, folder: Path) -> Iterator[list[tuple[Slurm, Path]]]:
-    """So many clusters, each with SLURM and a small disk of its own."""
+    """Start `count` virtual clusters, each with its own SLURM and a small disk."""
     with contextlib.ExitStack() as stack:
-        found = []
+        started = []
         for _ in range(count):
             disk = stack.enter_context(small_disk())
             up = stack.enter_context(Cluster.up(4, "1gbit", shared=[folder, disk], measure=False))
-            found.append((stack.enter_context(Slurm(up)), disk))
-        yield found
+            started.append((stack.enter_context(Slurm(up)), disk))
+        yield started
 
 
 def main() -> None:
-    """Run the trials and add them to the record."""
+    """Run the trials and add them to the results file."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--count", type=int, default=100)
     parser.add_argument("--beside", type=int, default=4, help="how many clusters")
@@ -101,23 +102,23 @@ def main() -> None:
     parser.add_argument("--fault", choices=FAULTS, help="only this one")
     parser.add_argument("--out", type=Path, help="JSON file that the trials are added to")
     args = parser.parse_args()
-    record = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
+    record = load_results(args.out)
     trials = record.setdefault("hpctrain", [])
     pairs = list(product(TRAININGS, [args.fault] if args.fault else FAULTS))
     random.Random(args.seed).shuffle(pairs)
 
-    def new_trial(slurm: Slurm, place: Path, training: str, chance: random.Random) -> HpctrainTrial:
+    def new_trial(slurm: Slurm, place: Path, training: str, rng: random.Random) -> HpctrainTrial:
         place.mkdir()
-        return HpctrainTrial(slurm, Site(place, slurm), chance, training=training)
+        return HpctrainTrial(slurm, Site(place, slurm), rng, training=training)
 
     with tempfile.TemporaryDirectory(prefix="faults.") as name:
         folder = Path(name)
-        with clusters(args.beside, folder) as found, ThreadPoolExecutor(args.beside) as pool:
+        with clusters(args.beside, folder) as started, ThreadPoolExecutor(args.beside) as pool:
             free: SimpleQueue[tuple[Slurm, Path]] = SimpleQueue()
-            for one in found:
-                free.put(one)
+            for cluster in started:
+                free.put(cluster)
 
-            def alone(training: str) -> bytes:
+            def reference(training: str) -> bytes:
                 slurm, disk = free.get()
                 try:
                     place = folder / training.replace(" ", "-")
@@ -125,7 +126,7 @@ def main() -> None:
                 finally:
                     free.put((slurm, disk))
 
-            expected = dict(zip(TRAININGS, pool.map(alone, TRAININGS), strict=True))
+            expected = dict(zip(TRAININGS, pool.map(reference, TRAININGS), strict=True))
 
             def trial(number: int) -> dict[str, Any] | None:
                 training, fault = pairs[number % len(pairs)]
@@ -133,24 +134,22 @@ def main() -> None:
                 try:
                     tidy(slurm)
                     place = (disk if fault == "disk full" else folder) / str(number)
-                    one = new_trial(slurm, place, training, random.Random(f"{args.seed} {number}"))
+                    new = new_trial(slurm, place, training, random.Random(f"{args.seed} {number}"))
                     facts = {"number": number, "training": training}
-                    return facts | disturbed(one, fault, expected[training])
+                    return facts | disturbed(new, fault, expected[training])
                 except ClusterError as error:  # of the cluster, not of the run: try it again later
                     print(f"trial {number} could not be made: {error}", file=sys.stderr)
                     return None
                 finally:
                     free.put((slurm, disk))
 
-            numbers = set(range(len(trials) + args.count)) - {one["number"] for one in trials}
+            numbers = set(range(len(trials) + args.count)) - {t["number"] for t in trials}
             for result in filter(None, pool.map(trial, sorted(numbers)[: args.count])):
                 trials.append(result)
                 print(json.dumps(result), flush=True)
-                if args.out:
-                    record["machine"] = describe_machine()
-                    args.out.write_text(json.dumps(record, indent=1) + "\n")
-    alone_good = sum(one["equal"] and not one["acts"] for one in trials)
-    print(f"{alone_good} of {len(trials)} runs are as they should be")
+                save_results(args.out, record)
+    n_good = sum(t["equal"] and not t["acts"] for t in trials)
+    print(f"{n_good} of {len(trials)} runs are as they should be")
 
 
 if __name__ == "__main__":

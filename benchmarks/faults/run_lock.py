@@ -1,7 +1,9 @@
-"""Two jobs on one run folder: does exactly one train, and does a successor always go on?
+"""Check that only one of two jobs on a run directory trains, and that a successor resumes.
 
-    python -m benchmarks.faults.run_lock pairs [--nodes 1] [--count 20] [--beside 5] [--out FILE.json]
-    python -m benchmarks.faults.run_lock kills [--count 20] [--beside 5] [--late 5] [--out FILE.json]
+    python -m benchmarks.faults.run_lock pairs [--nodes 1] [--count 20] [--beside 5] [--out
+        FILE.json]
+    python -m benchmarks.faults.run_lock kills [--count 20] [--beside 5] [--late 5] [--out
+        FILE.json]
 
 `pairs` starts two jobs within 0 to 5 s on one folder, on this machine or, with `--nodes 2`, on two
 virtual nodes (root), whose processes do not see each other. `kills` ends a job on one virtual node
@@ -30,7 +32,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from benchmarks.machine import describe_machine
+from benchmarks.faults.harness.results_file import load_results, save_results
 from hpctrain.data.spec import Spec
 from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE
 from hpctrain.runs.metrics.jsonl import read
@@ -57,7 +59,7 @@ Start = Callable[[int, list[str], Mapping[str, str], Path], "subprocess.Popen[st
 
 
 class Sleeping(nn.Module):
-    """A small linear model that takes its time."""
+    """A small linear model that sleeps in each training step."""
 
     def __init__(self, spec: Spec) -> None:
         super().__init__()
@@ -71,16 +73,16 @@ class Sleeping(nn.Module):
 
 
 def sleeping(spec: Spec) -> nn.Module:
-    """The model of this benchmark."""
+    """Build the slow model that the benchmark's configuration names."""
     return Sleeping(spec)
 
 
 class Place:
-    """A folder with a run, and jobs on it.
+    """A directory with one run, on which a trial starts its jobs.
 
     Args:
-        folder: Holds the run, the configuration and what the jobs say.
-        start: Starts a command.
+        folder: Holds the run, the configuration and the jobs' logs.
+        start: Starts a command on a node.
     """
 
     def __init__(self, folder: Path, start: Start) -> None:
@@ -91,98 +93,87 @@ class Place:
         (folder / "job.toml").write_text(CONFIG)
 
     def job(self, node: int, name: str, **variables: str) -> subprocess.Popen[str]:
-        """Start a job that trains or goes on training."""
-        words = [sys.executable, "-m", "hpctrain", "train", str(self._folder / "job.toml")]
-        words += ["--out", str(self.run), "--resume", "auto"]
+        """Start a job that begins or resumes the training."""
+        argv = [sys.executable, "-m", "hpctrain", "train", str(self._folder / "job.toml")]
+        argv += ["--out", str(self.run), "--resume", "auto"]
         environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), **variables}
-        return self._start(node, words, environment, self._folder / f"{name}.txt")
+        return self._start(node, argv, environment, self._folder / f"{name}.txt")
 
     def said(self, name: str) -> str:
-        """The last lines of a job."""
+        """Return the end of a job's log."""
         return (self._folder / f"{name}.txt").read_text()[-1000:]
 
     def steps(self) -> list[tuple[int, int]]:
-        """Attempt and step of every recorded step."""
+        """Return (attempt, step) for every step in the metrics file."""
         with contextlib.suppress(FileNotFoundError):
             lines = read(self.run / "metrics.jsonl")
             return [(line["attempt"], line["step"]) for line in lines if line["kind"] == "step"]
         return []
 
     def whole(self) -> bool:
-        """Whether the run is complete and has every step once."""
+        """Return True if the run is complete and has logged every step exactly once."""
         status = read_status(self.run)
         in_order = [step for _, step in self.steps()] == list(range(1, STEPS + 1))
         return status is not None and status.state == "complete" and in_order
 
 
 def pair(place: Place, nodes: int, delay_s: float) -> dict[str, Any]:
-    """Two jobs on one folder, the second `delay_s` after the first. Exactly one may train."""
+    """Start two jobs on one directory, `delay_s` apart; exactly one of them may train."""
     first = place.job(0, "first")
     time.sleep(delay_s)
     second = place.job(nodes - 1, "second")
     codes = [first.wait(LIMIT_S), second.wait(LIMIT_S)]
     attempts = len({attempt for attempt, _ in place.steps()})
     good = sorted(codes) == [EXIT_COMPLETE, EXIT_USAGE] and attempts == 1 and place.whole()
-    said = {} if good else {name: place.said(name) for name in ("first", "second")}
-    return {"delay_s": delay_s, "codes": codes, "attempts": attempts, "good": good, **said}
+    logs = {} if good else {name: place.said(name) for name in ("first", "second")}
+    return {"delay_s": delay_s, "codes": codes, "attempts": attempts, "good": good, **logs}
 
 
 def kill(place: Place, after_s: float) -> dict[str, Any]:
-    """A job killed `after_s` after its first step, and its successor on the other node."""
+    """Kill a job `after_s` after its first step, and resume it on the other node."""
     first = place.job(0, "first", SLURM_JOB_ID="1")
-    until = time.monotonic() + LIMIT_S
-    while not place.steps() and first.poll() is None and time.monotonic() < until:
+    deadline = time.monotonic() + LIMIT_S
+    while not place.steps() and first.poll() is None and time.monotonic() < deadline:
         time.sleep(0.1)
     time.sleep(after_s)
     first.kill()
     first.wait()
-    taken = len(place.steps())
+    killed_at = len(place.steps())
     began_s = time.monotonic()
     second = place.job(1, "second", SLURM_JOB_ID="2", HPCTRAIN_SUCCEEDS="1")
     while not any(attempt == 2 for attempt, _ in place.steps()) and second.poll() is None:
         time.sleep(0.1)
-    goes_on_s = time.monotonic() - began_s
+    resume_s = time.monotonic() - began_s
     code = second.wait(LIMIT_S)
     good = code == EXIT_COMPLETE and place.whole()
-    said = {} if good else {"second": place.said("second")}
-    return {"killed_at": taken, "goes_on_s": goes_on_s, "code": code, "good": good, **said}
+    logs = {} if good else {"second": place.said("second")}
+    return {"killed_at": killed_at, "goes_on_s": resume_s, "code": code, "good": good, **logs}
 
 
 def here(
-    node: int, words: list[str], environment: Mapping[str, str], output: Path
+    node: int, argv: list[str], environment: Mapping[str, str], output: Path
 ) -> subprocess.Popen[str]:
     """Start a command on this machine."""
-    with output.open("w") as stream:
-        return subprocess.Popen(
-            words,
-            cwd=ROOT,
-            env=os.environ | environment,
-            stdout=stream,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
+    env = os.environ | environment
+    with output.open("w") as log:
+        return subprocess.Popen(argv, cwd=ROOT, env=env, stdout=log, stderr=log, text=True)
 
 
 def on(cluster: Cluster) -> Start:
-    """Starts commands on the nodes of a virtual cluster."""
+    """Return a function that starts commands on the nodes of a virtual cluster."""
 
     def start(
-        node: int, words: list[str], environment: Mapping[str, str], output: Path
+        node: int, argv: list[str], environment: Mapping[str, str], output: Path
     ) -> subprocess.Popen[str]:
-        with output.open("w") as stream:
-            variables = [f"{name}={value}" for name, value in environment.items()]
-            return cluster.start(
-                ["env", *variables, *words],
-                node=cluster.plan.names[node],
-                stdout=stream,
-                stderr=subprocess.STDOUT,
-            )
+        command = ["env", *(f"{name}={value}" for name, value in environment.items()), *argv]
+        with output.open("w") as log:
+            return cluster.start(command, node=cluster.plan.names[node], stdout=log, stderr=log)
 
     return start
 
 
 def main() -> None:
-    """Run the trials and add them to the record."""
+    """Run the trials and add them to the results file."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("what", choices=["pairs", "kills"])
     parser.add_argument("--nodes", type=int, default=1, choices=[1, 2], help="of pairs")
@@ -196,9 +187,9 @@ def main() -> None:
         parser.error("--late: one node sees its own files at once; add --nodes 2")
     name = "kills" if args.what == "kills" else f"pairs on {nodes} node(s)"
     name += f", files {args.late:g} s late" if args.late else ""
-    record = json.loads(args.out.read_text()) if args.out and args.out.exists() else {}
+    record = load_results(args.out)
     trials = record.setdefault(name, [])
-    chance = random.Random(len(trials))
+    rng = random.Random(len(trials))
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         start: Start = here
@@ -213,18 +204,16 @@ def main() -> None:
         def trial(number: int) -> dict[str, Any]:
             place = Place(folder / str(number), start)
             if args.what == "kills":
-                return kill(place, chance.uniform(0.0, 10.0))
+                return kill(place, rng.uniform(0.0, 10.0))
             return pair(place, nodes, LATEST_START_S * number / max(args.count - 1, 1))
 
         with ThreadPoolExecutor(args.beside) as pool:
             for result in pool.map(trial, range(args.count)):
                 trials.append(result)
                 print(json.dumps(result), flush=True)
-    good = sum(one["good"] for one in trials)
+    good = sum(t["good"] for t in trials)
     print(f"{name}: {good} of {len(trials)} as they should be")
-    if args.out:
-        record["machine"] = describe_machine()
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    save_results(args.out, record)
 
 
 if __name__ == "__main__":

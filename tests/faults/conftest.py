@@ -1,4 +1,4 @@
-"""Whole jobs, started the way people start them, with something going wrong."""
+"""Fixtures that launch entire jobs under mpirun, as a user would, for fault injection."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.recorded import lines
 
 ROOT = Path(__file__).resolve().parents[2]
 HANGS_S = 300.0
-"""What has not happened by then never will: on a busy machine a job starts in over a minute."""
+"""Seconds after which a job counts as hung; on a busy machine a job takes over a minute to start.
+"""
 HPCTRAIN = (sys.executable, "-m", "hpctrain")
 BASE = """
 [data]
@@ -69,7 +70,7 @@ class Job:
             self.process.wait()
 
     def text(self) -> str:
-        """Everything the job said, stdout before stderr."""
+        """Return the job's entire output, stdout before stderr."""
         return self.out.read_text() + self.err.read_text()
 
 
@@ -92,7 +93,7 @@ class Jobs:
         return self.run(ranks, *HPCTRAIN, *arguments, **environment)
 
     def run(self, ranks: int, *command: str, **environment: str) -> Job:
-        """Any program."""
+        """Launch an arbitrary program on this many ranks."""
         job = Job(ranks, list(command), self.folder, **environment)
         self.started.append(job)
         return job
@@ -107,7 +108,7 @@ def jobs(tmp_path: Path) -> Iterator[Jobs]:
 
 
 def wait_for_steps(run: Path, count: int, job: Job, attempt: int = 1) -> None:
-    """Return once this start of the run, counted from 1, has recorded `count` steps."""
+    """Wait until this attempt of the run, counted from 1, has logged `count` steps."""
     until = time.monotonic() + HANGS_S
     while time.monotonic() < until:
         if sum(line["attempt"] == attempt for line in lines(run)) >= count:

@@ -31,7 +31,7 @@ LIMIT = {"abort_s": 8} if FAULT == "hang" else {}
 
 
 def inject(model):
-    """Let the fault happen."""
+    """Inject the fault that the environment variable FAULT names."""
     if FAULT == "nan":
         if not glob.glob(f"{HOME}/run/checkpoints/step-????????"):
             return False  # there must be a finite checkpoint to protect
@@ -77,20 +77,20 @@ def samples():
 
 
 def configured_data():
-    """For `hpctrain train`: a function of the user's that changes the working directory."""
+    """Return the data for `hpctrain train`, and change the working directory on the way."""
     if FAULT == "late":
         change_directory()
     return samples(), samples()
 
 
 def change_directory():
-    """As Hydra does: another one at each start."""
+    """Change to a new working directory at each launch, as Hydra does."""
     folder = HOME / "outputs" / str(time.time_ns())
     folder.mkdir(parents=True)
     os.chdir(folder)
 
 
-def own_loader():
+def make_loader():
     data = samples()
     if FAULT == "uneven":
         return DataLoader(Subset(data, range(16 + 4 * RANK)), 4)
@@ -104,7 +104,7 @@ N_EPOCHS = EPOCHS if FAULT == "nan" else STOPS_AFTER
 
 
 def custom_loop(entry_point, net):
-    model, loader = net, own_loader()
+    model, loader = net, make_loader()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
     scaler = torch.amp.GradScaler("cpu", enabled=entry_point != "reconcile")
     if entry_point == "track":
@@ -164,7 +164,7 @@ def lightning(net):
         callbacks=[] if FAULT == "attach" else [Track(**OPTIONS, **LIMIT)],
         enable_checkpointing=False, enable_progress_bar=False, use_distributed_sampler=False,
     )  # fmt: skip
-    trainer.fit(Module(), own_loader())
+    trainer.fit(Module(), make_loader())
 
 
 def transformers(net):
@@ -183,7 +183,7 @@ def transformers(net):
 
     class Trainer(hf.Trainer):
         def get_train_dataloader(self):
-            loader = own_loader()
+            loader = make_loader()
             loader.collate_fn = collate
             return loader
 

@@ -12,7 +12,7 @@ from tests.faults.misbehaving import launcher_rank
 
 
 def slowly(pauses: int, pause_s: float) -> TensorDataset:
-    """A byte after each pause."""
+    """Load the data slowly on rank 1, reading one byte after each pause."""
     source, sink = os.pipe()
     for _ in range(pauses if launcher_rank() == 1 else 0):
         time.sleep(pause_s)
@@ -22,7 +22,7 @@ def slowly(pauses: int, pause_s: float) -> TensorDataset:
 
 
 def never() -> TensorDataset:
-    """As where a file system is dead."""
+    """Block forever on rank 1, like a read from a dead file system."""
     if launcher_rank() == 1:
         source, _ = os.pipe()
         os.read(source, 1)

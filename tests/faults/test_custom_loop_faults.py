@@ -1,4 +1,4 @@
-"""A script of one's own under mpirun: it stops, goes on to the last bit, and fails as a whole."""
+"""A custom training loop under mpirun: it stops, resumes bitwise, and fails on all ranks."""
 
 from __future__ import annotations
 
@@ -37,22 +37,24 @@ if hpctrain.rank() == 0:
 """
 
 
-def test_stopped_and_started_again_it_ends_the_same(start_ranks, run_ranks, tmp_path):
+def test_a_stopped_script_resumes_to_the_same_weights(start_ranks, run_ranks, tmp_path):
     script, parts = tmp_path / "train.py", tmp_path / "parts"
     script.write_text(SCRIPT)
-    whole = run_ranks(2, script, env={"HPCTRAIN_OUT": str(tmp_path / "whole"), "PAUSE": "0"})
-    assert whole.returncode == 0, whole.stderr
-    words = ("-m", "hpctrain", "run", "--out", parts, "--", sys.executable, script)
-    first = start_ranks(2, *words, env={"PAUSE": "0.1"})
+    uninterrupted = run_ranks(
+        2, script, env={"HPCTRAIN_OUT": str(tmp_path / "whole"), "PAUSE": "0"}
+    )
+    assert uninterrupted.returncode == 0, uninterrupted.stderr
+    argv = ("-m", "hpctrain", "run", "--out", parts, "--", sys.executable, script)
+    first = start_ranks(2, *argv, env={"PAUSE": "0.1"})
     while first.poll() is None and not read_status(parts):
         time.sleep(0.1)
     (parts / "STOP").touch()
-    _, said = first.communicate(timeout=HANGS_S)
-    assert first.returncode == EXIT_STOPPED, said
+    _, output = first.communicate(timeout=HANGS_S)
+    assert first.returncode == EXIT_STOPPED, output
     assert 0 < read_status(parts).step < 80
-    assert "the same command goes on" in said
-    second = run_ranks(2, *words, env={"PAUSE": "0"})
-    assert second.stdout == whole.stdout
+    assert "the same command resumes" in output
+    second = run_ranks(2, *argv, env={"PAUSE": "0"})
+    assert second.stdout == uninterrupted.stdout
     assert read_status(parts).state == "complete"
 
 
@@ -74,19 +76,19 @@ def test_a_rank_that_leaves_with_an_error_ends_all(run_ranks):
 
 
 @pytest.mark.parametrize(
-    ("which", "does", "code", "said"),
+    ("which", "does", "code", "output"),
     [
         ("sync.rank == 1", "raise SystemExit('no more data')", 1, "rank 1: exits with code 1"),
         ("sync.rank == 1", "[][3]", 70, "rank 1: IndexError: list index out of range"),
         ("True", "raise SystemExit(3)", 3, ""),
     ],
 )
-def test_a_script_that_ends_in_its_loop_has_failed(which, does, code, said, run_ranks, tmp_path):
+def test_a_script_that_ends_in_its_loop_has_failed(which, does, code, output, run_ranks, tmp_path):
     """Also by `raise SystemExit`, of which Python tells nobody; and any rank's end is kept."""
     script, run = tmp_path / "train.py", tmp_path / "run"
     ends = f"        if _epoch == 1 and {which}: {does}\n        optimizer.zero_grad()"
     script.write_text(SCRIPT.replace("        optimizer.zero_grad()", ends))
     done = run_ranks(2, script, env={"HPCTRAIN_OUT": str(run), "PAUSE": "0"})
-    found = read_status(run)
-    assert (done.returncode, found.exit_code, found.state) == (code, code, "failed"), done.stderr
-    assert said in status_text.status(run)
+    result = read_status(run)
+    assert (done.returncode, result.exit_code, result.state) == (code, code, "failed"), done.stderr
+    assert output in status_text.status(run)

@@ -1,4 +1,4 @@
-"""What can go wrong with a job, what happens, and that nothing is lost."""
+"""Signals, crashes, hangs and full disks end a job cleanly, and the resume loses no step."""
 
 from __future__ import annotations
 
@@ -86,16 +86,16 @@ def assert_stopped(job: Job, run: Path) -> None:
     assert json.loads((run / "status.json").read_text())["state"] == "stopped"
 
 
-def test_asked_to_stop_saves_exits_75_and_continues_bitwise(jobs, undisturbed):
+def test_a_stop_request_checkpoints_exits_75_and_resumes_bitwise(jobs, undisturbed):
     """One run, stopped by a signal to a rank, by one to the launcher and by `hpctrain stop`.
 
     Before it goes on for the last time, its newest checkpoint is damaged.
     """
-    run, asked = jobs.folder / "run", jobs.folder / "asked"
+    run, stop_request = jobs.folder / "run", jobs.folder / "asked"
     again = ("--out", str(run), "--resume", "auto")
     job = jobs.start(2, *again, config=when(5, send=signal.SIGTERM, rank=1))
     assert_stopped(job, run)
-    waits = when(5, after=str(asked), pause_s=2.5)  # the STOP file is looked for every 2 s
+    waits = when(5, after=str(stop_request), pause_s=2.5)  # the STOP file is looked for every 2 s
     for attempt in (2, 3):
         job = jobs.start(2, *again, config=waits)
         wait_for_steps(run, 4, job, attempt)
@@ -103,16 +103,16 @@ def test_asked_to_stop_saves_exits_75_and_continues_bitwise(jobs, undisturbed):
             job.process.send_signal(signal.SIGUSR1)
         else:
             status_text.stop(run)
-        asked.touch()
+        stop_request.touch()
         assert_stopped(job, run)
-        asked.unlink()
+        stop_request.unlink()
     newest = run / "checkpoints" / f"step-{checkpoints(run)[-1]:08d}" / "replicated.safetensors"
     data = bytearray(newest.read_bytes())
     data[-1] ^= 1
     newest.write_bytes(data)
-    said = assert_continues_exactly(jobs, run, CALM, undisturbed)
-    assert "sha256" in said
-    assert newest.parent.name in said
+    output = assert_continues_exactly(jobs, run, CALM, undisturbed)
+    assert "sha256" in output
+    assert newest.parent.name in output
 
 
 def test_a_deadline_saves_in_time(jobs):
@@ -137,7 +137,7 @@ def saved(run: Path) -> str:
 
 
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["meeting", "asynchronous"])
-def test_killed_replica_ends_the_job_and_resume_goes_on(jobs, asynchronous):
+def test_a_killed_replica_ends_the_job_and_the_run_resumes(jobs, asynchronous):
     run = jobs.folder / "run"
     rule = '[[sync]]\nkind = "leader"\nevery = 4\n' + "asynchronous = true\n" * asynchronous
     rest = f'[checkpoint]\nevery_steps = 5\n[exchange]\nkind = "none"\n{rule}'
@@ -153,7 +153,7 @@ def test_killed_replica_ends_the_job_and_resume_goes_on(jobs, asynchronous):
     assert json.loads((run / "status.json").read_text())["state"] == "complete"
 
 
-def test_exception_on_one_rank_is_told_once_and_ends_all(jobs):
+def test_an_exception_on_one_rank_is_reported_once_and_ends_all(jobs):
     job = jobs.start(3, config='[model]\nkind = "misbehaving:raises"\n')
     assert job.wait() == 70, job.text()
     text = job.err.read_text()
@@ -264,12 +264,12 @@ def test_another_number_of_ranks_continues_the_same_samples(jobs):
         assert job.wait() == (75 if steps else 0), job.text()
     together = jobs.folder / "together.toml"
     together.write_text('base = "base.toml"\n' + exact)
-    whole = jobs.folder / "whole"
-    run_threads(2, lambda comm: run_on(World(comm), load(together), Options(out=whole)))
-    expected, found = losses(whole), losses(run)
-    assert found.keys() == expected.keys()
+    uninterrupted = jobs.folder / "whole"
+    run_threads(2, lambda comm: run_on(World(comm), load(together), Options(out=uninterrupted)))
+    expected, result = losses(uninterrupted), losses(run)
+    assert result.keys() == expected.keys()
     for step, loss in expected.items():
-        assert found[step] == pytest.approx(loss, rel=1e-10)
+        assert result[step] == pytest.approx(loss, rel=1e-10)
 
 
 def test_existing_run_is_not_overwritten(jobs, short_run):
@@ -285,7 +285,7 @@ def test_existing_run_is_not_overwritten(jobs, short_run):
     assert "misbehaving:calm" in job.text()
 
 
-def test_complaints_come_once_and_before_any_communication(jobs):
+def test_config_errors_are_reported_once_before_any_communication(jobs):
     slow_rank_0 = 'test "$OMPI_COMM_WORLD_RANK" != 0 || sleep 2; exec "$@" --walltme 3'
     only_rank_1 = 'test "$OMPI_COMM_WORLD_RANK" = 0 || set -- "$@" --walltme; exec "$@"'
     expected = [

@@ -11,6 +11,6 @@ def test_the_dry_run_finds_nothing_wrong(tmp_path):
     command = [sys.executable, "-m", "benchmarks.gpu", "--tiny", "--out", str(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=400)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
-    found = json.loads((tmp_path / "gpu.json").read_text())
-    assert sum("ranks" in name for name in found) == 17
-    assert not any("left out" in name for name in found)
+    result = json.loads((tmp_path / "gpu.json").read_text())
+    assert sum("ranks" in name for name in result) == 17
+    assert not any("left out" in name for name in result)

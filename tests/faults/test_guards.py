@@ -66,12 +66,12 @@ class Run:
                 abort_s=20 if fault == "hang" else 600,
             )
             (self.jobs.folder / "run.toml").write_text(config)
-            words = ["train", "run.toml", "--out", "run", "--resume", "auto"]
+            argv = ["train", "run.toml", "--out", "run", "--resume", "auto"]
         else:
             script = str(ROOT / "tests/faults/entry_points.py")
-            words = ["run", "--ddp", "--out", "run", script, self.entry_point]
+            argv = ["run", "--ddp", "--out", "run", script, self.entry_point]
         home = str(self.jobs.folder)
-        job = self.jobs.command(2, *words, FAULT=fault, GUARDS_HOME=home, **variables)
+        job = self.jobs.command(2, *argv, FAULT=fault, GUARDS_HOME=home, **variables)
         return job.wait(), job.text()
 
     @property

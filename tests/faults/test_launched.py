@@ -52,12 +52,12 @@ FAILURES = {
 }
 
 
-@pytest.mark.parametrize(("then", "code", "said"), FAILURES.values(), ids=FAILURES)
-def test_a_failing_rank_takes_all_down_with_its_code(then: str, code: int, said: str, run_ranks):
+@pytest.mark.parametrize(("then", "code", "message"), FAILURES.values(), ids=FAILURES)
+def test_a_failing_rank_takes_all_down_with_its_code(then: str, code: int, message: str, run_ranks):
     done = run_ranks(2, "-c", start_and(then))
     assert done.returncode == code, done.stderr
-    assert said in done.stderr
-    assert ("[rank 1/2 " in done.stderr) == bool(said)
+    assert message in done.stderr
+    assert ("[rank 1/2 " in done.stderr) == bool(message)
 
 
 def test_doctor_prints_once(run_ranks, tmp_path):
@@ -73,7 +73,7 @@ def test_a_fault_ends_all_ranks_with_69(run_ranks):
     done = run_ranks(2, "-m", "hpctrain", "doctor", "--json", "--out", "/proc/sys")
     assert done.returncode == 69, done.stderr
     content = json.loads(done.stdout)
-    faults = [one["check"] for one in content["findings"] if one["level"] == "fault"]
+    faults = [item["check"] for item in content["findings"] if item["level"] == "fault"]
     assert faults == ["run_folder"]
     assert content["exit_code"] == 69
     assert "Traceback" not in done.stderr
@@ -97,7 +97,7 @@ def test_a_launcher_of_another_family_is_reported(run_ranks, tmp_path):
         assert "MPI not started" in done.stdout
 
 
-def test_a_rank_that_does_not_come_ends_the_examination(run_ranks):
+def test_a_missing_rank_ends_the_doctor_run(run_ranks):
     code = (
         "import sys, time\n"
         "from hpctrain.cli.main import run_command_line\n"

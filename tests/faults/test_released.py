@@ -1,4 +1,4 @@
-"""Jobs of released commits go on: one that names Horovod without it, and loops of one's own."""
+"""Runs of earlier releases resume: one that names Horovod without it, and custom loops."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.released.arithmetic import rounds_alike
 RELEASED = ROOT / "tests" / "released"
 
 
-def test_a_run_of_then_resumes_without_horovod(jobs: Jobs):
+def test_a_released_run_resumes_without_horovod(jobs: Jobs):
     run = shutil.copytree(RELEASED / "dense-sgd", jobs.folder / "run")
     assert 'dense_backend = "horovod"' in (run / "config.toml").read_text()
     absent = jobs.folder / "absent" / "horovod"
@@ -26,24 +26,24 @@ def test_a_run_of_then_resumes_without_horovod(jobs: Jobs):
     job = jobs.command(2, "train", "--out", str(run), "--resume", "auto", PYTHONPATH=path)
     assert job.wait() == 0, job.text()
     assert json.loads((run / "env.json").read_text())["exchange"].startswith("mpi")
-    kept = json.loads((RELEASED / "expected.json").read_text())["runs"]["dense-sgd"]["losses"]["2"]
-    found = losses(run)
-    expected = {step: kept[f"step {step}"] for step in range(11, 21)}
-    assert {step: found[step] for step in expected} == pytest.approx(expected, rel=1e-9, abs=0)
+    saved = json.loads((RELEASED / "expected.json").read_text())["runs"]["dense-sgd"]["losses"]["2"]
+    actual = losses(run)
+    expected = {step: saved[f"step {step}"] for step in range(11, 21)}
+    assert {step: actual[step] for step in expected} == pytest.approx(expected, rel=1e-9, abs=0)
 
 
 @pytest.mark.parametrize("name", ["own-dense", "own-topk"])
-def test_a_loop_of_ones_own_goes_on_in_the_middle_of_an_epoch(jobs: Jobs, name):
+def test_a_released_custom_loop_resumes_in_the_middle_of_an_epoch(jobs: Jobs, name):
     run = shutil.copytree(RELEASED / "3dc830d" / name, jobs.folder / "run")
     script = shutil.copy(RELEASED / "3dc830d/own.py.txt", jobs.folder / "own.py")
     started = [sys.executable, str(script), name.removeprefix("own-")]
     job = jobs.command(2, "run", "--out", str(run), "--", *started)
     assert job.wait() == 0, job.text()
-    found = [line.split()[1] for line in job.text().splitlines() if line.startswith("loss")]
+    actual = [line.split()[1] for line in job.text().splitlines() if line.startswith("loss")]
     expected = json.loads((RELEASED / "3dc830d/expected.json").read_text())
-    wanted = expected["own"][name]["losses"]
+    reference = expected["own"][name]["losses"]
     if rounds_alike(expected):
-        assert found == wanted
+        assert actual == reference
     else:  # another processor or torch
-        values = [float.fromhex(loss) for loss in wanted]
-        assert [float.fromhex(loss) for loss in found] == pytest.approx(values, rel=1e-3)
+        values = [float.fromhex(loss) for loss in reference]
+        assert [float.fromhex(loss) for loss in actual] == pytest.approx(values, rel=1e-3)

@@ -33,11 +33,13 @@ def resume_and_compare(jobs: Jobs, name: str) -> None:
     status = json.loads((run / "status.json").read_text())
     assert (status["state"], status["attempt"]) == ("complete", 2)
     assert status["step"] == EXPECTED["scripts"][name]["steps"]
-    same_libraries = all(version(one) == EXPECTED["libraries"][one] for one in libraries)
+    same_libraries = all(version(item) == EXPECTED["libraries"][item] for item in libraries)
     bitwise = same_libraries and rounds_alike(EXPECTED)
     for rank, expected in enumerate(EXPECTED["scripts"][name]["losses"]):
-        found = [*map(float, (jobs.folder / f"losses.{rank}").read_text().split())]
-        assert found == (expected if bitwise else pytest.approx(expected, rel=1e-3)), f"rank {rank}"
+        actual = [*map(float, (jobs.folder / f"losses.{rank}").read_text().split())]
+        assert actual == (expected if bitwise else pytest.approx(expected, rel=1e-3)), (
+            f"rank {rank}"
+        )
 
 
 @pytest.mark.parametrize("name", [name for name in EXPECTED["scripts"] if name not in LIBRARIES])

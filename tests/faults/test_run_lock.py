@@ -1,4 +1,4 @@
-"""Two jobs and one run folder: one trains, and continuing a run never ends because of its claim."""
+"""Of two jobs on one run directory only one trains, and a stale lock never blocks a resume."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a DDP script with `track` ends when its process does, on two ranks."""
+"""Exit paths of a DDP script that uses `track`, on two ranks."""
 
 from __future__ import annotations
 

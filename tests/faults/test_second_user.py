@@ -1,7 +1,7 @@
-"""Another user of the machine, who prepares and reads what he can wherever hpctrain puts things.
+"""Another local user can neither influence a job through shared folders nor read its secrets.
 
-He sees by an undisturbed job which names it takes in a shared temporary folder, makes all of them
-beforehand, and looks for secrets afterwards. Needs root, to be two users.
+The other user learns from an undisturbed job which names it uses in a shared temporary folder,
+creates all of them beforehand, and searches for secrets afterwards. Needs root, to be two users.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ echo secret >"$APPTAINER_CACHEDIR/image"
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """Of the owner: home, work; for all: tmp. Everybody may look into it."""
+    """Create the owner's home and work folders and a shared tmp, all world-readable."""
     folder = Path(tempfile.mkdtemp(prefix="second-user-", dir="/tmp"))
     folder.chmod(0o755)
     before = os.umask(0o022)
@@ -98,8 +98,8 @@ def place() -> Iterator[Path]:
     shutil.rmtree(folder)
 
 
-def he(does: Callable[[], Any]) -> Any:
-    """What something returns in a process of the other user."""
+def as_other_user(does: Callable[[], Any]) -> Any:
+    """Call a function in a process of the other user, and return its result."""
     read, write = os.pipe()
     child = os.fork()
     if child == 0:
@@ -121,20 +121,20 @@ def he(does: Callable[[], Any]) -> Any:
     return json.loads(text)
 
 
-def trains(place: Path, name: str) -> bytes:
-    """The model of a job, which is started by its script; then a container is started."""
+def train_and_read_model(place: Path, name: str) -> bytes:
+    """Run a job through its script, then start a container; return the trained model."""
     work = place / "work"
-    kept = ("PATH", "PYTHONPATH", "OMP_NUM_THREADS", "LD_LIBRARY_PATH")
-    env = {key: os.environ[key] for key in kept if key in os.environ}
+    saved = ("PATH", "PYTHONPATH", "OMP_NUM_THREADS", "LD_LIBRARY_PATH")
+    env = {key: os.environ[key] for key in saved if key in os.environ}
     env |= {"PATH": f"{work}/bin:{env['PATH']}", "TMPDIR": f"{place}/tmp", "HOME": f"{place}/home"}
     env["PYTHONPATH"] = f"{ROOT}:{env.get('PYTHONPATH', '')}"
     env |= {name + end: "1" for name in AS_ROOT for end in ("", "_CONFIRM")}
     submit = ["submit", "c.toml", "--scheduler=slurm", "--launcher=mpirun", f"--name={name}"]
-    for words in (
+    for argv in (
         [*submit, "--env=TOKEN=secret"],
         ["container", "run", "image.sif", "--", "--version"],
     ):
-        command = [sys.executable, "-m", "hpctrain", *words]
+        command = [sys.executable, "-m", "hpctrain", *argv]
         done = subprocess.run(
             command, cwd=work, env=env, capture_output=True, text=True, timeout=HANGS_S, check=False
         )
@@ -144,13 +144,13 @@ def trains(place: Path, name: str) -> bytes:
     return (work / "runs" / name / "model.safetensors").read_bytes()
 
 
-def readable(folder: Path) -> list[str]:
+def readable_files(folder: Path) -> list[str]:
     """Files of others that this process can read."""
     files = (path for path in folder.rglob("*") if path.is_file() and path.stat().st_uid != HE)
     return [str(path.relative_to(folder)) for path in files if os.access(path, os.R_OK)]
 
 
-def plant(tmp: Path, names: list[str], home: Path) -> None:
+def plant_traps(tmp: Path, names: list[str], home: Path) -> None:
     """Folders that are open to all, with programs and links to the owner's home in them."""
     os.umask(0)
     for name in names:
@@ -170,29 +170,29 @@ def take_the_names_of_mpirun(tmp: Path) -> None:
         (tmp / f"ompi.{name}").mkdir()
 
 
-def test_what_he_prepares_has_no_effect_and_secrets_stay_closed(place):
+def test_planted_files_have_no_effect_and_secrets_stay_unreadable(place):
     tmp, runs = place / "tmp", place / "work/runs"
-    undisturbed = trains(place, "first")
-    names = he(lambda: sorted(path.name for path in tmp.iterdir()))
+    undisturbed = train_and_read_model(place, "first")
+    names = as_other_user(lambda: sorted(path.name for path in tmp.iterdir()))
     assert len(names) >= 3, "caches, data and images"
-    assert he(lambda: readable(tmp)) == []
+    assert as_other_user(lambda: readable_files(tmp)) == []
     shutil.rmtree(tmp)
     tmp.mkdir()
     tmp.chmod(0o1777)
 
-    he(lambda: plant(tmp, names, place / "home"))
-    he(lambda: take_the_names_of_mpirun(tmp))
-    planted = he(lambda: sorted(map(str, tmp.rglob("*"))))
-    assert trains(place, "second") == undisturbed
+    as_other_user(lambda: plant_traps(tmp, names, place / "home"))
+    as_other_user(lambda: take_the_names_of_mpirun(tmp))
+    planted = as_other_user(lambda: sorted(map(str, tmp.rglob("*"))))
+    assert train_and_read_model(place, "second") == undisturbed
     assert [path.name for path in (place / "home").glob("[!.]*")] == ["thesis.tex"]
     assert (place / "home/thesis.tex").read_text() == "three years of work"
     his = [path for path in tmp.rglob("*") if path.lstat().st_uid == HE]
     assert sorted(map(str, his)) == planted
-    assert he(lambda: readable(tmp)) == []
+    assert as_other_user(lambda: readable_files(tmp)) == []
 
     n_steps = len(load_history(runs / "second").steps["step"])  # loads what he cannot reach
-    seen = he(lambda: readable(runs))
-    assert {"second/status.json", "second/config.toml", "second/metrics.jsonl"} <= set(seen)
-    assert not [name for name in seen if "secret" in (runs / name).read_text(errors="replace")]
-    assert "complete" in he(lambda: status_text.status(runs / "second"))
-    assert he(lambda: len(load_history(runs / "second").steps["step"])) == n_steps
+    visible = as_other_user(lambda: readable_files(runs))
+    assert {"second/status.json", "second/config.toml", "second/metrics.jsonl"} <= set(visible)
+    assert not [name for name in visible if "secret" in (runs / name).read_text(errors="replace")]
+    assert "complete" in as_other_user(lambda: status_text.status(runs / "second"))
+    assert as_other_user(lambda: len(load_history(runs / "second").steps["step"])) == n_steps

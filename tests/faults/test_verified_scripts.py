@@ -15,16 +15,16 @@ ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = [*sorted(SOUND.glob("*.py")), *sorted((ROOT / "docs/examples/own").glob("*.py"))]
 
 
-def verified(script: Path, folder: Path) -> dict:
-    """What `--json` prints."""
+def run_verify(script: Path, folder: Path) -> dict:
+    """Run `hpctrain verify --json` on a script, and return its parsed output."""
     done = subprocess.run(
         [sys.executable, "-m", "hpctrain", "verify", "--json", "--", "python", str(script)],
         cwd=folder, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.stdout, done.stderr
-    found = json.loads(done.stdout)
-    assert found["exit_code"] == done.returncode
-    return found
+    result = json.loads(done.stdout)
+    assert result["exit_code"] == done.returncode
+    return result
 
 
 @pytest.mark.parametrize("name", MISTAKES)
@@ -32,18 +32,18 @@ def test_a_mistake_is_named_with_its_line(name, tmp_path):
     mistake = MISTAKES[name]
     script = tmp_path / "train.py"
     script.write_text(mistake.text())
-    found = verified(script, tmp_path)
-    last = found["findings"][-1]
-    assert (found["exit_code"], last["check"]) == (65, mistake.check), last
+    result = run_verify(script, tmp_path)
+    last = result["findings"][-1]
+    assert (result["exit_code"], last["check"]) == (65, mistake.check), last
     file, _, line = last["values"]["line"].rpartition(":")
     assert file == "train.py"
     assert mistake.at in script.read_text().splitlines()[int(line) - 1]
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: f"{path.parent.name}/{path.stem}")
-def test_a_sound_script_raises_no_alarm(script, tmp_path):
-    found = verified(script, tmp_path)
-    assert found["exit_code"] == 0, found["findings"][-1]
+def test_a_correct_script_passes(script, tmp_path):
+    result = run_verify(script, tmp_path)
+    assert result["exit_code"] == 0, result["findings"][-1]
     assert not [*tmp_path.iterdir()]  # its checkpoints are not written here
 
 
@@ -82,9 +82,9 @@ model = DistributedDataParallel(model, broadcast_buffers=False)
 def test_unequal_buffers_are_a_fault_unless_attach_averages_them(distribute, level, code, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(BATCH_NORM.format(distribute=distribute))
-    found = verified(script, tmp_path)
-    levels = [one["level"] for one in found["findings"] if one["check"] == "statistics"]
-    assert (levels, found["exit_code"]) == ([level], code), found["findings"]
+    result = run_verify(script, tmp_path)
+    levels = [item["level"] for item in result["findings"] if item["check"] == "statistics"]
+    assert (levels, result["exit_code"]) == ([level], code), result["findings"]
 
 
 def test_an_error_of_the_script_is_shown_whole_and_once(tmp_path):
@@ -96,14 +96,14 @@ def test_an_error_of_the_script_is_shown_whole_and_once(tmp_path):
         "        raise ValueError('one\\ntwo')\n"
         "Model(2, 1)(torch.ones(3, 2))\n"
     )
-    last = verified(script, tmp_path)["findings"][-1]
+    last = run_verify(script, tmp_path)["findings"][-1]
     assert last["text"] == "the script itself fails on 2 ranks"
-    said = last["values"]["said"]
-    assert said.count("ValueError: one\ntwo") == 1
-    assert "hpctrain/verify" not in said
+    output = last["values"]["said"]
+    assert output.count("ValueError: one\ntwo") == 1
+    assert "hpctrain/verify" not in output
 
 
-def test_what_cannot_be_followed_is_not_passed(tmp_path):
+def test_an_unsupported_script_does_not_pass(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(
         "import torch\n"
@@ -115,20 +115,20 @@ def test_what_cannot_be_followed_is_not_passed(tmp_path):
         "    return loss\n"
         "optimizer.step(closure)\n"
     )
-    found = verified(script, tmp_path)
-    assert found["exit_code"] == 69
-    assert "computes the loss several times" in found["findings"][-1]["text"]
+    result = run_verify(script, tmp_path)
+    assert result["exit_code"] == 69
+    assert "computes the loss several times" in result["findings"][-1]["text"]
 
 
 def test_a_forgotten_average_is_named_in_a_scratch_run_folder(tmp_path):
     script = tmp_path / "train.py"
     text = (ROOT / "tests/verify/tracked.py").read_text()
     script.write_text(text.replace("sys.argv[1:]", '["long", "average", "worker"]'))
-    found = verified(script, tmp_path)
-    last = found["findings"][-1]
-    assert (found["exit_code"], last["check"]) == (65, "resume"), last
+    result = run_verify(script, tmp_path)
+    last = result["findings"][-1]
+    assert (result["exit_code"], last["check"]) == (65, "resume"), last
     assert "add average=average to track" in last["fix"]
-    assert "followed" not in [one["check"] for one in found["findings"]]
+    assert "followed" not in [item["check"] for item in result["findings"]]
     assert [*tmp_path.iterdir()] == [script]
 
 
@@ -147,7 +147,7 @@ def test_a_script_without_a_process_group_is_rehearsed_on_one_rank(tmp_path):
         "        (scale * model(batch).square().mean()).backward()\n"
         "        optimizer.step()\n"
     )
-    found = verified(script, tmp_path)
-    first, *_, last = found["findings"]
-    assert (found["exit_code"], "--ranks 1" in first["fix"]) == (65, True), found
+    result = run_verify(script, tmp_path)
+    first, *_, last = result["findings"]
+    assert (result["exit_code"], "--ranks 1" in first["fix"]) == (65, True), result
     assert "keep scale in a dictionary" in last["fix"]

@@ -1,0 +1,1 @@
+"""Trials, fault injectors and training scripts that the fault benchmarks share."""

@@ -1,9 +1,9 @@
-"""A training of some seconds with a loop of its own, for `benchmarks.faults.custom_loop_faults`.
+"""A short custom training loop, into which `custom_loop_faults` injects faults.
 
-    python own_script.py FILE      FILE gets a digest of the weights at the end
+    python custom_loop_train.py FILE      FILE receives a hash of the final weights
 
-Every rank says its process, and rank 0 each step and evaluation. With FAULT_CLOCK_S the clock jumps
-by so many seconds after 30 batches.
+Every rank prints its process id, and rank 0 each step and evaluation. With FAULT_CLOCK_S the clock
+jumps by that many seconds after 30 batches.
 """
 
 import hashlib
@@ -36,9 +36,9 @@ sync.track(loader=loader, schedule=schedule, every=0.3)
 real_time, jump_s = time.time, float(os.environ.get("FAULT_CLOCK_S", "0"))
 
 
-def say(*words: object) -> None:
+def log(*values: object) -> None:
     if sync.rank == 0:
-        print(*words, flush=True)
+        print(*values, flush=True)
 
 
 for _epoch in sync.epochs(4):
@@ -47,16 +47,16 @@ for _epoch in sync.epochs(4):
         F.cross_entropy(model(rows + 0.1 * torch.randn_like(rows)), labels).backward()
         optimizer.step()
         time.sleep(0.02)
-        say("STEP", loader.batches)
+        log("STEP", loader.batches)
         if jump_s and loader.batches == 30:
             time.time = lambda: real_time() + jump_s
     schedule.step()
-    say("EVALUATING")
+    log("EVALUATING")
     model.eval()
     with torch.no_grad():
         right = sum(int((model(rows).argmax(1) == labels).sum()) for rows, labels in loader)
         time.sleep(0.3)
-    say("ACCURACY", sync.sum(right) / len(inputs))
+    log("ACCURACY", sync.sum(right) / len(inputs))
     model.train()
 sync.join()
 if sync.rank == 0:

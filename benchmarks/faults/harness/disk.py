@@ -1,4 +1,4 @@
-"""A small file system that a trial can fill."""
+"""A small tmpfs file system that a fault trial can fill up."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DISK_BYTES = 64 << 20
 
 
 def enter_own_mounts(module: str) -> None:
-    """Restart this program in a mount namespace of its own, so that its mounts end with it."""
+    """Re-execute this program in a private mount namespace, so that its mounts end with it."""
     if "HPCTRAIN_OWN_MOUNTS" not in os.environ:
         os.environ["HPCTRAIN_OWN_MOUNTS"] = "1"
         os.execvp("unshare", ["unshare", "--mount", sys.executable, "-m", module, *sys.argv[1:]])
@@ -22,7 +22,7 @@ def enter_own_mounts(module: str) -> None:
 
 @contextlib.contextmanager
 def small_disk() -> Iterator[Path]:
-    """An empty folder with room for `DISK_BYTES`."""
+    """Yield an empty directory on a temporary tmpfs of `DISK_BYTES` bytes."""
     with tempfile.TemporaryDirectory(prefix="disk.") as name:
         mount = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", name]
         subprocess.run(mount, check=True)

@@ -1,4 +1,4 @@
-"""What goes wrong on clusters, done to a run on purpose."""
+"""Inject typical cluster failures into a running SLURM job."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from benchmarks.faults.harness.trial import Trial
 from tests.cluster.plan import HEAD
 
 AWAY_S = 60.0
-"""For so long a disk is full, a controller away, a node unreachable."""
+"""Seconds for which a disk stays full, the controller down or a node unreachable."""
 
 
 def kill_node(trial: Trial) -> None:
-    """A node loses its power; it boots when the job is requeued or done, or after four minutes."""
+    """Power off a node; reboot it when the job is requeued or done, or after four minutes."""
     name = trial.a_node()
     trial.cluster.kill_node(name)
-    until = time.monotonic() + 4 * AWAY_S
+    deadline = time.monotonic() + 4 * AWAY_S
     while trial.state().get("Restarts") == "0" and not trial.complete():
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             break
         time.sleep(0.5)
     trial.cluster.start_node(name)
@@ -27,12 +27,12 @@ def kill_node(trial: Trial) -> None:
 
 
 def kill_ranks(trial: Trial) -> None:
-    """Without a word, as the kernel does when memory is short."""
+    """Kill the ranks of one node with SIGKILL, as the kernel's OOM killer does."""
     trial.kill_ranks()
 
 
 def stop_controller(trial: Trial) -> None:
-    """slurmctld is gone for a minute."""
+    """Kill slurmctld, and restart it after a minute."""
     pid = trial.cluster.plan.slurm_conf.with_name("slurmctld.pid").read_text().strip()
     trial.cluster.on(HEAD, ["kill", "-KILL", pid])
     time.sleep(AWAY_S)
@@ -40,17 +40,22 @@ def stop_controller(trial: Trial) -> None:
 
 
 def preempt(trial: Trial) -> None:
-    """Somebody with more rights needs all nodes."""
-    words = [f"-N{trial.cluster.plan.nodes}", "--exclusive", "--partition=urgent", "--wrap=sleep 5"]
-    trial.slurm.sbatch(*words, cwd=trial.site.folder)
+    """Preempt the job with a higher-priority job that needs all nodes."""
+    options = [
+        f"-N{trial.cluster.plan.nodes}",
+        "--exclusive",
+        "--partition=urgent",
+        "--wrap=sleep 5",
+    ]
+    trial.slurm.sbatch(*options, cwd=trial.site.folder)
 
 
 def reach_time_limit(trial: Trial) -> None:
-    """Nothing is done: the job is submitted with a limit that is too short for it."""
+    """Inject nothing: the job was submitted with a time limit that is too short for it."""
 
 
 def fill_disk(trial: Trial) -> None:
-    """The file system of the run folder has no byte left for a minute."""
+    """Fill the run directory's file system completely for a minute."""
     filler = trial.site.folder / "filler"
     with filler.open("wb", buffering=0) as file, contextlib.suppress(OSError):
         while True:
@@ -60,12 +65,12 @@ def fill_disk(trial: Trial) -> None:
 
 
 def submit_twice(trial: Trial) -> None:
-    """The same job script once more, while the run is under way."""
+    """Submit the same job script again while the run is training."""
     trial.submit_again()
 
 
 def cut_off_node(trial: Trial) -> None:
-    """A node lives but cannot be reached for a minute."""
+    """Take a running node's network link down for a minute."""
     name = trial.a_node()
     trial.cluster.set_link(name, "down")
     time.sleep(AWAY_S)
@@ -82,4 +87,4 @@ FAULTS: dict[str, tuple[Callable[[Trial], None], float, str]] = {
     "submitted twice": (submit_twice, 0.2, "10m"),
     "node unreachable": (cut_off_node, 0.2, "10m"),
 }
-"""What happens, how long a step takes at least, and the job's time limit."""
+"""Maps a fault's name to its injector, the minimum seconds per step and the job's time limit."""

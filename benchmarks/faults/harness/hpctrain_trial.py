@@ -1,4 +1,4 @@
-"""hpctrain's run: `hpctrain submit` with a configuration, or with a script of one's own."""
+"""A fault trial that runs `hpctrain submit` with a configuration or a custom training loop."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.cluster.site import status
 
 ROOT = Path(__file__).resolve().parents[3]
 STEPS = 100
-"""Of a configured run; the custom training loop makes 52, each twice as long."""
+"""Steps of a configured run; the custom training loop makes 52, each twice as long."""
 SCRIPT = "a script of one's own"
 TRAININGS = {
     "dense": (),
@@ -24,7 +24,7 @@ TRAININGS = {
 
 @dataclass
 class HpctrainTrial(Trial):
-    """A run of one of the TRAININGS."""
+    """A fault trial of one of the hpctrain setups in `TRAININGS`."""
 
     training: str = "dense"
 
@@ -37,7 +37,7 @@ class HpctrainTrial(Trial):
         return self.site.folder / "runs" / "job"
 
     def submit(self, step_s: float, time_limit: str) -> None:
-        """On all four nodes, with steps that take at least `step_s`."""
+        """Submit the run on all four nodes, with steps that take at least `step_s`."""
         options = ["--nodes=4", "--ranks-per-node=1", f"--time={time_limit}", "--name=job"]
         if self.training == SCRIPT:
             source = (ROOT / "docs/examples/own/image.py").read_text()
@@ -66,17 +66,20 @@ class HpctrainTrial(Trial):
         return False
 
     def weights(self) -> bytes:
-        """The trained model, which must be the same whatever happened."""
+        """Return the trained model's file content, which no fault may change."""
         if self.training != SCRIPT:
             return (self.run / "model.safetensors").read_bytes()
         last = max((self.run / "checkpoints").glob("step-*"))
         return (last / "replicated.safetensors").read_bytes()
 
     def starts(self) -> list[int]:
-        """The step from which each attempt resumed."""
+        """Return the step from which each attempt resumed."""
         attempts = re.split(r"^job \d+: attempt \d+, ", self.said(), flags=re.MULTILINE)[1:]
-        found = [re.search(r"(?:continues|attempt \d+) after step (\d+)", one) for one in attempts]
-        return [int(one[1]) if one else 0 for one in found]
+        matches = [
+            re.search(r"(?:continues|resumes|attempt \d+) after step (\d+)", log)
+            for log in attempts
+        ]
+        return [int(match[1]) if match else 0 for match in matches]
 
     def said(self) -> str:
         logs = sorted((self.site.folder / "runs" / "job.job").glob("*.log"))

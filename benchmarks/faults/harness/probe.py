@@ -1,4 +1,4 @@
-"""The instrument inside each training script of `benchmarks.faults.ddp_faults`; copied next to the script.
+"""Instrumentation that `ddp_faults` copies next to each training script.
 
 It slows the steps down and reports them. It writes to a folder outside the job's own, so that a
 full disk does not affect it, and no training reads what it writes.

@@ -12,7 +12,7 @@ from typing import Any
 from benchmarks.faults.harness.trial import Trial
 
 HERE = Path(__file__).parent
-EXAMPLE = HERE.parents[1] / "docs/examples/ddp.py"
+EXAMPLE = HERE.parents[2] / "docs/examples/ddp.py"
 CHECKPOINT_S = 5
 """The checkpoint interval of all three systems."""
 
@@ -23,7 +23,7 @@ EDITS: tuple[Edit, ...] = (
     ("track.record(loss=loss)\n", "track.record(loss=loss)\n        probe.step(scheduler)\n"),
     ("distributed.destroy_process", "probe.finish(net)\ndistributed.destroy_process"),
 )
-"""What every trial changes in the README's script."""
+"""The replacements that every trial makes in the README's script."""
 LOADER_WORKER: Edit = ("batch_size=32", "batch_size=32, num_workers=1, persistent_workers=True")
 LARGE_CHECKPOINT: Edit = ("loader=loader", 'loader=loader, ballast={"x": torch.zeros(10**7)}')
 
@@ -50,14 +50,14 @@ srun torchrun --nnodes="$SLURM_NNODES" --nproc-per-node=1 --max-restarts=3 \\
 }
 
 
-def edited_example(*more: Edit) -> str:
-    """The README's script with `EDITS` and further replacements.
+def edited_example(*extra: Edit) -> str:
+    """Return the README's script with `EDITS` and further replacements applied.
 
     Raises:
         ValueError: the text to replace does not occur exactly once.
     """
     script = EXAMPLE.read_text()
-    for old, new in (*EDITS, *more):
+    for old, new in (*EDITS, *extra):
         if script.count(old) != 1:
             raise ValueError(f"{EXAMPLE.name} has {old!r} {script.count(old)} times, not once")
         script = script.replace(old, new)
@@ -66,7 +66,7 @@ def edited_example(*more: Edit) -> str:
 
 @dataclass(kw_only=True)
 class ScriptTrial(Trial):
-    """A job with one rank on each node, observed through `probe.py` alone."""
+    """A fault trial of a script with one rank per node, observed only through `probe.py`."""
 
     ranks: int
     observed: Path
@@ -74,7 +74,7 @@ class ScriptTrial(Trial):
 
     @abc.abstractmethod
     def script(self) -> str:
-        """The text of the training script."""
+        """Return the source code of the training script."""
 
     def prepare(self, duration_s: float) -> None:
         """Write the script and its probe, which stretches the training to at least `duration_s`."""
@@ -85,7 +85,7 @@ class ScriptTrial(Trial):
         (folder / "probe.json").write_text(json.dumps(settings | {"folder": str(self.observed)}))
 
     def reports(self, rank: int = 0) -> list[dict[str, Any]]:
-        """One report for each step that a rank has made, in all attempts."""
+        """Return the probe's report of each step that a rank has made, in all attempts."""
         path = self.observed / f"rank-{rank}.jsonl"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [json.loads(line) for line in lines]
@@ -95,7 +95,7 @@ class ScriptTrial(Trial):
         return reports[-1]["step"] if reports else 0
 
     def progress(self) -> float:
-        """The fraction of the training that is done."""
+        """Return the fraction of the training that is done."""
         reports = self.reports()
         return reports[-1]["step"] / reports[-1]["steps"] if reports else 0.0
 
@@ -103,11 +103,11 @@ class ScriptTrial(Trial):
         return (self.observed / "weights.json").exists()
 
     def weights(self) -> list[float]:
-        """All parameters of the trained model."""
+        """Return all parameters of the trained model as one flat list."""
         return json.loads((self.observed / "weights.json").read_text())
 
     def a_node(self) -> str:
-        """The node of rank 1, so that a fault hits every system in the same place."""
+        """Return the node of rank 1, so that a fault hits every system in the same place."""
         return self.reports(1)[-1]["node"]
 
     def kill_ranks(self) -> None:
@@ -156,7 +156,7 @@ class BaselineTrial(ScriptTrial):
         return (HERE / f"{self.system}_train.py").read_text()
 
     def submit(self, duration_s: float, minutes: int) -> None:
-        """Submit it; the signal comes a sixth of the time limit before the end, as for hpctrain."""
+        """Submit the job; as with hpctrain, SIGUSR1 comes a sixth of the time limit early."""
         self.prepare(duration_s)
         text = JOB_SCRIPT.format(
             ranks=self.ranks, minutes=minutes, lead_s=minutes * 10, launch=LAUNCH[self.system]

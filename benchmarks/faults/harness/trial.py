@@ -1,4 +1,4 @@
-"""One run on a cluster that something happens to, whichever system trains it."""
+"""Base class of a fault trial: one SLURM job on a virtual cluster, with any training system."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from tests.cluster.slurm import ENDED, Slurm
 
 LIMIT_S = 1500.0
 STILL_S = 360.0
-"""Without a new step for so long, somebody looks after the run: longer than SLURM takes to give up
-a node (SlurmdTimeout, 300 s), so that what it then does by itself counts as such."""
+"""Seconds without a step after which the run is resubmitted manually. It exceeds the time that
+SLURM takes to give up a node (SlurmdTimeout, 300 s), so that SLURM's own recovery counts as
+automatic.
+"""
 OVER_S = 20.0
 """An ended job may still be requeued by SLURM for so long."""
 MOST_ACTS = 3
@@ -23,14 +25,14 @@ MOST_ACTS = 3
 
 @dataclass
 class Trial(abc.ABC):
-    """What faults and their judge need to know of a run."""
+    """A training job on a virtual SLURM cluster, with the operations that fault injection needs."""
 
     slurm: Slurm
     site: Site
     chance: random.Random
     job: str = ""
     acts: int = field(default=0, init=False)
-    """How often a person had to submit the run again."""
+    """The number of times that the run had to be resubmitted manually."""
 
     @property
     def cluster(self) -> Cluster:
@@ -42,62 +44,63 @@ class Trial(abc.ABC):
 
     @abc.abstractmethod
     def submit_again(self) -> str:
-        """Submit the same job script once more; the new job's id."""
+        """Submit the same job script again, and return the new job's id."""
 
     @abc.abstractmethod
     def step(self) -> int:
-        """The last one that it reported."""
+        """Return the last training step that the run has reported."""
 
     @abc.abstractmethod
     def complete(self) -> bool:
-        """Whether all steps are done."""
+        """Return True if the run has made all its steps."""
 
     @abc.abstractmethod
     def said(self) -> str:
-        """What the run's jobs logged."""
+        """Return the log output of all of the run's jobs."""
 
     def state(self) -> dict[str, str]:
-        """The job as SLURM sees it; nothing while the controller does not answer."""
+        """Return the job's fields from `scontrol`; empty while the controller does not answer."""
         with contextlib.suppress(ClusterError):
             return self.slurm.job(self.job)
         return {}
 
     def over(self) -> bool:
-        """Whether the job has ended."""
+        """Return True if SLURM reports the job as ended."""
         return self.state().get("JobState") in ENDED
 
     def a_node(self) -> str:
+        """Return the name of the node into which a fault is injected."""
         return self.chance.choice(self.cluster.plan.names)
 
     def finish(self) -> dict[str, str]:
-        """Wait until the run is trained; the last state of its job.
+        """Wait until the run is complete, and return the last SLURM state of its job.
 
-        A requeued job is let start soon. A person submits the run again where its job is over too
-        early or nothing moves any more.
+        A requeued job is released early. The run is resubmitted, as a user would, if its job ends
+        too early or stalls.
         """
-        until = time.monotonic() + LIMIT_S
+        deadline = time.monotonic() + LIMIT_S
         hurried, moved, step, alive = "0", time.monotonic(), self.step(), time.monotonic()
-        while time.monotonic() < until:
-            table = self.state()
+        while time.monotonic() < deadline:
+            fields = self.state()
             if self.step() != step:
                 moved, step = time.monotonic(), self.step()
-            still = time.monotonic() - moved > STILL_S
-            if table.get("JobState") not in ENDED:
+            stalled = time.monotonic() - moved > STILL_S
+            if fields.get("JobState") not in ENDED:
                 alive = time.monotonic()
             elif self.complete():
-                return table
-            if still or time.monotonic() - alive > OVER_S:
+                return fields
+            if stalled or time.monotonic() - alive > OVER_S:
                 if self.acts == MOST_ACTS:
-                    return table
-                if still:
+                    return fields
+                if stalled:
                     self.slurm.call("scancel", self.job)
                 self.acts += 1
                 self.job, hurried = self.submit_again(), "0"
                 moved = alive = time.monotonic()
-            elif table.get("JobState") == "PENDING" and table["Restarts"] != hurried:
-                time.sleep(3)  # in the first second the nodes take it for a revoked one
+            elif fields.get("JobState") == "PENDING" and fields["Restarts"] != hurried:
+                time.sleep(3)  # in the first second, the nodes would reject it as revoked
                 with contextlib.suppress(ClusterError):
                     self.slurm.call("scontrol", "update", f"JobId={self.job}", "StartTime=now")
-                    hurried = table["Restarts"]
+                    hurried = fields["Restarts"]
             time.sleep(0.5)
         return self.state() | {"JobState": f"not done in {LIMIT_S:g} s"}
