@@ -111,7 +111,7 @@ def calibrate(
                 break
     if math.isinf(branches[0].loss):
         raise NonFinite(
-            f"{folder}: from step {ckpt.step} the run's own batch of {batch} samples comes to a "
+            f"{folder}: from step {ckpt.step} the run's own batch of {batch} samples gives a "
             "loss or gradient that is inf or NaN; take an earlier checkpoint"
         )
     within = request.tolerance.allows(branches[-1].loss, branches[0].loss)

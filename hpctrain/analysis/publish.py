@@ -301,8 +301,8 @@ def _sent(file: Path) -> dict[str, Any]:
         if all(isinstance(part, dict) and isinstance(part.get("step"), int) for part in parts):
             return dict(state)
     raise DataError(
-        f"{file}: is damaged, so nobody can tell what the tracker has; remove the file, and all "
-        "is sent as a new run"
+        f"{file}: is damaged, so the uploaded steps are unknown; remove the file to upload "
+        "everything as a new run"
     )
 
 

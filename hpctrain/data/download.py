@@ -162,7 +162,7 @@ def _failure(url: str, error: Exception) -> str:
     elif isinstance(cause, TimeoutError):
         reason = f"no answer for {TIMEOUT_S:g} s"
     elif isinstance(cause, ValueError | http.client.InvalidURL) and not isinstance(cause, OSError):
-        reason = "the address of the proxy or of a redirection is no valid URL"
+        reason = "the address of the proxy or of a redirection is not a valid URL"
     else:
         reason = getattr(cause, "strerror", None) or str(cause)
     parts = urllib.parse.urlsplit(url)

@@ -162,7 +162,7 @@ def require_whole(array: Any) -> None:
     if size < needed:
         raise DataError(
             f"{array.filename}: became shorter while the run read it: {size:,} bytes of "
-            f"{needed:,}. Write new data beside the old, or wait until the run has ended"
+            f"{needed:,}. Write new data to another file, or wait until the run has ended"
         )
 
 
@@ -187,7 +187,7 @@ def written_anew(before: Any, now: Mapping[str, dict[str, str | int]]) -> list[s
         old = before.get(key) if isinstance(before, dict) else None
         if isinstance(old, dict) and any(old.get(n) != new[n] for n in ("bytes", "written")):
             warnings.append(
-                f"data.{key}: {new['file']} was written anew since this run last started: "
+                f"data.{key}: {new['file']} has changed since this run last started: "
                 f"{old.get('bytes')} bytes of {old.get('written')}, now {new['bytes']} of "
                 f"{new['written']}"
             )
@@ -267,7 +267,7 @@ class Stream:
             piece = self.read(min(CHUNK_BYTES, len(view) - done))
             if not piece:
                 raise DataError(
-                    f"{self.path}: ends at byte {self.offset}, but {content} should go on to byte "
+                    f"{self.path}: ends at byte {self.offset}, but {content} should extend to byte "
                     f"{start + len(view)}: the file is truncated; fetch it again"
                 )
             view[done : done + len(piece)] = np.frombuffer(piece, np.uint8)
@@ -290,8 +290,8 @@ class Stream:
         """
         if self.read(1):
             raise DataError(
-                f"{self.path}: goes on after byte {self.offset - 1}, where {expected} ends: its "
-                "header is wrong or it is another kind of file"
+                f"{self.path}: has extra data after byte {self.offset - 1}, where {expected} "
+                "ends: its header is wrong or it is another kind of file"
             )
 
     @contextmanager

@@ -116,7 +116,7 @@ class DatasetSamples:
             return inputs, targets
         prefix = f'data.kind = "{self.reader.kind}"'
         if isinstance(targets, Nested):
-            raise DataError(f"{prefix}: items {rows[0]} to {rows[-1]} are not as the first one")
+            raise DataError(f"{prefix}: items {rows[0]} to {rows[-1]} differ in form from item 0")
         if spec.task == "regression":
             if targets.numel() != len(rows) * spec.n_outputs:
                 raise DataError(
@@ -130,8 +130,8 @@ class DatasetSamples:
             if classes is None:
                 raise DataError(
                     f"{prefix}: items {rows[0]} to {rows[-1]} of the {self.name} set have "
-                    'targets that are no classes: task = "classification" takes whole numbers from '
-                    "0 on, or rows of zeros with a single one"
+                    'targets that are not classes: task = "classification" takes integers from '
+                    "0 upwards, or one-hot rows"
                 )
             targets = torch.from_numpy(classes)
         targets = targets.long()  # labels may be bool

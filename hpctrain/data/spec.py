@@ -45,7 +45,6 @@ class Samples(Protocol):
     @property
     def nbytes(self) -> int:
         """Memory used by the stored samples, in bytes per node."""
-        ...
 
     def __len__(self) -> int: ...
 
@@ -58,11 +57,9 @@ class Samples(Protocol):
         classification, int64 (B, context) for language and float32 (B, outputs) for regression. A
         custom dataset keeps float64 and may have other structures.
         """
-        ...
 
     def labels(self) -> np.ndarray | None:
         """Return each sample's class as (n,) integers, or None if the task has no classes."""
-        ...
 
 
 @runtime_checkable
@@ -74,11 +71,9 @@ class StoredSamples(Samples, Protocol):
 
     def stored(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         """Return (inputs, targets) with the inputs in their compact stored dtype."""
-        ...
 
     def expand(self, inputs: Tensor) -> Tensor:
         """Convert compact stored inputs to model inputs on their device, without a host sync."""
-        ...
 
 
 class Closable(Protocol):
@@ -87,7 +82,7 @@ class Closable(Protocol):
     def close(self) -> None: ...
 
 
-THE_SAME = "held out are the training samples themselves"
+THE_SAME = "the held-out set is the training set"
 """The `DataSets.question` hint for a validation set that is the training set."""
 
 

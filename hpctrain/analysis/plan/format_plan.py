@@ -10,8 +10,8 @@ from hpctrain.analysis.plan.planner import Forecast, best, most_useful
 from hpctrain.units import size_text, time_text
 
 HEADINGS = (
-    f"{'nodes':>6} {'method':>9} {'batch':>7} {'step':>9} {'sent a node':>12} {'held a rank':>12} "
-    f"{'the run':>9} {'node-hours':>11}  how sure"
+    f"{'nodes':>6} {'method':>9} {'batch':>7} {'step':>9} {'sent/node':>12} {'memory/rank':>12} "
+    f"{'run time':>9} {'node-hours':>11}  certainty"
 )
 
 
@@ -41,7 +41,7 @@ def conclusion(results: Sequence[Forecast]) -> Iterator[str]:
             f"more than {limit} nodes waste the allocation: the run takes over twice the node-hours"
         )
     if len({fc.method for fc in results}) > 1:
-        yield "a run has as many steps here by each method; some need more for the same loss"
+        yield "all methods are given the same number of steps; some need more for the same loss"
 
 
 def to_json(results: Sequence[Forecast]) -> str:

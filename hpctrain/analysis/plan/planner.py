@@ -109,7 +109,7 @@ def forecasts(
     base = load(config, settings)
     if base.run.train.budget:
         raise ConfigError(
-            "train.budget does not say how much is to be learnt; give a length to plan for: --set "
+            "train.budget does not fix the amount of training; give a length to plan for: --set "
             "train.epochs=10"
         )
     configured = _method_of(base.run)

@@ -216,9 +216,9 @@ def _new_steps(step: np.ndarray) -> np.ndarray:
 
 
 def _running_sums(steps: Columns, totals: Sequence[Line]) -> Columns:
-    """Return each `SUMMED` field added up to each step line.
+    """Return the cumulative sum of each `SUMMED` field at every step row.
 
-    A line's means lag behind its step, so the lines of each attempt are scaled to its exact totals.
+    A row's means lag behind its step, so each attempt's rows are scaled to its exact totals.
     """
     weights = _new_steps(steps["step"])
     means = {name: steps[name] for name in SUMMED}

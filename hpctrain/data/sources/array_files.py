@@ -107,6 +107,6 @@ def _require_numpy(path: Path) -> None:
         raise DataError(f"{path}: cannot be read: {error.strerror}") from None
     if not start.startswith((b"\x93NUMPY", b"PK")):
         raise DataError(
-            f"{path}: is no array of NumPy or HDF5 ({', '.join(HDF5)}). Tables of text (CSV) are "
+            f"{path}: is not a NumPy or HDF5 array ({', '.join(HDF5)}). Tables of text (CSV) are "
             'read by data.kind = "table"'
         )

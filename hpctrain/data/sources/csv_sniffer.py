@@ -53,7 +53,7 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
     with Stream(path) as stream:
         raw = b"".join(limited_chunks(stream))
     if raw.startswith(_ARCHIVES):
-        raise DataError(f"{path}: is a file of Excel or another archive; save the sheet as CSV")
+        raise DataError(f"{path}: is an Excel file or another archive; save the sheet as CSV")
     encoding = options.get("encoding", _encoding_by_mark(raw))
     lines = _first_lines(path, raw, encoding)
     sniffed = _seen(path, lines, options.get("sep", options.get("delimiter")))
@@ -74,12 +74,12 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
         raise ConfigError(f"data.options are those of pandas.read_csv: {error}") from None
     except pandas.errors.ParserWarning:
         raise DataError(
-            f"{path}: rows have more values than there are names. Where each begins with a name or "
-            "number of its own: data.options = { index_col = 0 }"
+            f"{path}: rows have more values than there are names. If each row begins with a label or "
+            "an index, set data.options = { index_col = 0 }"
         ) from None
     except UnicodeDecodeError:
         raise DataError(
-            f'{path}: is not UTF-8; of Windows programs: data.options = {{ encoding = "cp1252" }}'
+            f'{path}: is not UTF-8; for Windows files: data.options = {{ encoding = "cp1252" }}'
         ) from None
     except pandas.errors.EmptyDataError:
         raise DataError(f"{path}: is empty; it needs a line of column names, then rows") from None

@@ -47,7 +47,7 @@ def load(config: ItemSource, node: Communicator, seed: int) -> DataSets:
         train, test = factory(*arguments)
         spec, question = _describe(config, train, reader)
     if test is None:
-        remedy = "give a held-out set of its own"
+        remedy = "provide a separate held-out set"
         train_rows, test_rows = hold_out(None, len(train), config.test_fraction, remedy)
         rows = [(train, train_rows), (train, test_rows)]
     else:

@@ -131,9 +131,9 @@ def _parse(
     follows[before[entries > 0]] = False
     end = first_index + (n_features or MAX_FEATURES)
     allowed = f"data.n_features = {n_features} (counted from {first_index})"
-    limit = f"all that can be: the limit is {MAX_FEATURES:,} features"
+    limit = f"the supported range: the limit is {MAX_FEATURES:,} features"
     for bad, reason in (
-        (follows & (np.diff(indices, prepend=0) <= 0), " is not the highest yet: they must ascend"),
+        (follows & (np.diff(indices, prepend=0) <= 0), " is out of order: indices must ascend"),
         (indices < first_index, _COUNTS_FROM_0),
         (indices >= end, f" is beyond {allowed if n_features else limit}"),
         (np.abs(values) > _LARGEST, " has a value that is too large for float32"),

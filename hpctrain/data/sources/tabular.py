@@ -215,7 +215,7 @@ def _chosen(
     if not targets:
         raise ConfigError("data.targets: needs at least one column")
     if not inputs or set(inputs) & set(targets):
-        raise ConfigError("data.inputs: needs columns that are no targets")
+        raise ConfigError("data.inputs: needs columns that are not targets")
     used = {*inputs, *targets}
     if len(used) < len(inputs) + len(targets):
         raise ConfigError("data.inputs and data.targets: name each column only once")
@@ -317,7 +317,7 @@ def _refuse_mixture(
             problem += f'data.words = {{ "{name}" = [...] }} lists its categories; '
     else:
         odd = max(texts[~is_number].unique(), key=len)
-        problem = f"which is no number. {_remedy(odd)}"
+        problem = f"which is not a number. {_remedy(odd)}"
         if is_number.iloc[1:].all() and _as_empty(odd) in problem:
             problem += f"{_UNITS_ROW}; "
     if name not in config.targets:

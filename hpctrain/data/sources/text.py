@@ -70,7 +70,7 @@ def _survey(config: Text) -> Survey:
         vocabulary = sorted(known)
         n_tokens = len(vocabulary)
     if n_tokens > 2**16:
-        raise DataError(f"{train.path}: {n_tokens} distinct characters; at most 65536 can be")
+        raise DataError(f"{train.path}: {n_tokens} distinct characters; the limit is 65536")
     if tokenizer is not None:
         n_tokens = vocabulary_size(tokenizer)
     dtype = np.min_scalar_type(n_tokens - 1)

@@ -67,7 +67,7 @@ def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
 
 
 def test_positions_in_its_part_exist_in_every_other():
-    """What it takes for another node's message is applied at that node's part."""
+    """The fake rank's message stands in for every node's, so its indices must fit all parts."""
     fake = Mirror.of_nodes(5, 2, CallTrace())
     parts, n = Cyclic(1013, 5), 1013
     assert parts.length(0) > parts.length(4)

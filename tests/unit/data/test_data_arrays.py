@@ -161,7 +161,7 @@ def test_the_banner_warns_of_degenerate_splits(folder, tmp_path):
         summary(limit_train=150, limit_test=9) == "3 classes; all held-out samples are of one class"
     )
     itself = summary(test_inputs="x.npy", test_targets="y.npy")
-    assert itself == "3 classes; held out are the training samples themselves"
+    assert itself == "3 classes; the held-out set is the training set"
     fewer = summary(test_inputs="x.npy", test_targets="two.npy")
     assert fewer == "3 classes; 1 of them without a held-out sample"
 
@@ -186,7 +186,7 @@ def test_missing_values_are_named_before_the_first_update(folder, tmp_path):
 def test_a_value_that_is_no_class_is_named(folder, tmp_path):
     np.save(tmp_path / "y.npy", np.arange(N) / 2)
     keys = {"inputs": "x.npy", "targets": str(tmp_path / "y.npy"), "task": "classification"}
-    with pytest.raises(DataError, match="targets that are no classes"):
+    with pytest.raises(DataError, match="targets that are not classes"):
         load(folder, **keys).train.batch(np.arange(24), 0)
 
 
@@ -248,7 +248,7 @@ def test_inputs_keep_their_values(held_as, folder, tmp_path):
             marks=pytest.mark.filterwarnings("ignore:.*unclosed|Exception ignored"),  # by NumPy
         ),
         ("odd.npz:objects", "x.npy", "odd.npz:objects is an array of Python objects"),
-        ("table.csv", "x.npy", r'table.csv: is no array .* read by data.kind = "table"'),
+        ("table.csv", "x.npy", r'table.csv: is not a NumPy .* read by data.kind = "table"'),
         ("one.npy", "x.npy", "one.npy is a single number"),
         ("x.npy", "long.npy", r'long.npy is an array of float\d+, .* array.astype\("float64"\)'),
         ("x.npy", "odd.npz:texts", "odd.npz:texts is an array of <U1; it must hold numbers"),

@@ -182,7 +182,7 @@ def test_trailing_bytes_in_a_gz_are_rejected(tmp_path):
     write_mnist(tmp_path)
     content = idx_bytes(np.zeros((40, 6, 5))) + b"more"
     (tmp_path / "mnist" / IMAGES).write_bytes(gzip.compress(content))
-    with pytest.raises(DataError, match="goes on after byte 1216"):
+    with pytest.raises(DataError, match="has extra data after byte 1216"):
         load(Idx(root=str(tmp_path)))
 
 

@@ -85,8 +85,8 @@ def test_a_part_is_held_out_by_class_and_limits_hold(tmp_path):
         ("1 2", "'2' is not index:value"),
         ("1 1:x", "'1:x' is not index:value"),
         ("1 1:nan", "'1:nan' is not index:value"),
-        ("1 1:2 1:3", "index [12] is not the highest yet: they must ascend"),
-        ("1 3:2 2:3", "index [12] is not the highest yet: they must ascend"),
+        ("1 1:2 1:3", "index [12] is out of order: indices must ascend"),
+        ("1 3:2 2:3", "index [12] is out of order: indices must ascend"),
         ("1 0:2", r"index 0, but .* set data.first_index = 0"),
         ("1 -1:2", "'-1:2' is not index:value"),
         ("1 qid:3 1:2", "'qid:3' is not index:value"),
@@ -94,7 +94,7 @@ def test_a_part_is_held_out_by_class_and_limits_hold(tmp_path):
         ("1 1:1e60", "index 1 has a value that is too large for float32"),
         ("1 1:1 2:-1e999", "index 2 has a value that is too large"),
         ("1e999 1:1", "label 1e999 is too large"),
-        (f"1 {'9' * 5000}:1", "index 9{60} is beyond all that can be"),
+        (f"1 {'9' * 5000}:1", "index 9{60} is beyond the supported range"),
         ("\xff 1:1", "is not a label"),
     ],
 )
@@ -218,10 +218,10 @@ def test_a_changed_data_file_gets_a_warning(tmp_path, monkeypatch):
         return [line["text"] for line in read(run / "metrics.jsonl") if line["kind"] == "note"]
 
     notes(1)
-    assert "anew" not in " ".join(notes(2))
+    assert "has changed since" not in " ".join(notes(2))
     file.write_text("".join(reversed(lines)))
     os.utime(file, (1e9, 1e9))
-    warning = f"data.train: {file} was written anew since this run last started"
+    warning = f"data.train: {file} has changed since this run last started"
     assert warning in " ".join(notes(3))
 
     def meanwhile(session):

@@ -143,7 +143,7 @@ def test_a_comma_that_may_stand_between_thousands_is_refused(tmp_path):
             {},
             r"empty cells in age \(40\).* keep_default_na = false",
         ),
-        (PLAIN, {"inputs": ["price"]}, "columns that are no targets"),
+        (PLAIN, {"inputs": ["price"]}, "columns that are not targets"),
         (PLAIN, {"options": {"seperator": ";"}}, "pandas.read_csv: .*seperator"),
         (
             PLAIN,
