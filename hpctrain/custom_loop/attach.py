@@ -87,8 +87,7 @@ def attach(
     """
     warn_s = argument_seconds("attach(warn_s=...)", warn_s)
     abort_s = argument_seconds("attach(abort_s=...)", abort_s)
-    comm = ranks_for(comm)
-    finish_joined(comm)
+    comm = finish_joined(comm)
     reshard(model)
     manual_updates = optimizer is None
     if optimizer is None:

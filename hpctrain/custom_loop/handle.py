@@ -418,10 +418,13 @@ def warn_about_cores(comm: Communicator) -> None:
         say(warning)
 
 
-def finish_joined(comm: Communicator) -> None:
-    """Complete the trainings that were joined while an exception was being handled. Collective.
+def finish_joined(comm: Communicator | None) -> Communicator:
+    """Return the communicator for a new training, after finishing deferred joins. Collective.
 
-    The script is beginning another training, so it has caught that exception.
+    A `join` is deferred if it is called while an exception is being handled. The script is now
+    starting another training, so it has caught that exception.
     """
+    comm = ranks_for(comm)
     for handle in [handle for handle in script_on(comm).doors if handle._is_joined]:
         handle._complete()
+    return comm

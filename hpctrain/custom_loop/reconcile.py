@@ -30,7 +30,7 @@ from hpctrain.custom_loop.grad_sync.backward_hooks import At
 from hpctrain.custom_loop.grad_sync.fsdp import LocalParts, over_ranks
 from hpctrain.custom_loop.grad_sync.gradient_norm import GradientNorm
 from hpctrain.custom_loop.grad_sync.step_checks import inside_scaler, require_own
-from hpctrain.custom_loop.handle import Door, finish_joined, ranks_for, warn_about_cores
+from hpctrain.custom_loop.handle import Door, finish_joined, warn_about_cores
 from hpctrain.custom_loop.multi_optimizer import each, follow_layout, optimizer_params, together
 from hpctrain.custom_loop.rng import seed_apart
 from hpctrain.custom_loop.tracked_model import Model
@@ -84,8 +84,7 @@ def reconcile(
             not belong to the model.
     """
     limit_s = argument_seconds("reconcile(abort_s=...)", abort_s)
-    comm, optimizer = ranks_for(comm), together(optimizer)
-    finish_joined(comm)
+    comm, optimizer = finish_joined(comm), together(optimizer)
     if not hasattr(optimizer, "param_groups"):
         raise UsageError(
             "replicas synchronize in optimizer.step(): hpctrain.reconcile(model, optimizer, "

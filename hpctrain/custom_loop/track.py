@@ -19,7 +19,7 @@ from torch import nn
 from hpctrain import torch_compat
 from hpctrain.custom_loop.dist_info import ddp_command
 from hpctrain.custom_loop.env_vars import TRAINS_ALONE
-from hpctrain.custom_loop.handle import Door, finish_joined, ranks_for, script_on, warn_about_cores
+from hpctrain.custom_loop.handle import Door, finish_joined, script_on, warn_about_cores
 from hpctrain.custom_loop.multi_optimizer import each, optimizer_params, together
 from hpctrain.custom_loop.tracked_model import Model, ddp_of, unwrapped
 from hpctrain.errors import UsageError
@@ -120,8 +120,7 @@ def tracked(
     Raises:
         UsageError: The ranks have no process group, or the optimizer belongs to another model.
     """
-    ranks = ranks_for(comm)
-    finish_joined(ranks)
+    ranks = finish_joined(comm)
     inner = unwrapped(model)
     reshard(inner)
     handles = script_on(ranks).doors

@@ -215,9 +215,9 @@ class _Packer:
                 self._enclosing.remove(id(value))
                 return {"object": {"list": content}}
         error = UsageError(
-            f"{label} is a {type(value).__module__}.{type(value).__qualname__}; only numbers, text, "
-            "tensors, and lists and dictionaries of these are supported. Let state_dict() give "
-            "its tensors and numbers in its place, and let load_state_dict() rebuild it from them"
+            f"{label} is a {type(value).__module__}.{type(value).__qualname__}; only numbers, "
+            "text, tensors, and lists and dictionaries of these are supported. Let state_dict() "
+            "give its tensors and numbers instead, and let load_state_dict() rebuild it from them"
         )
         if self.skipped is None:
             raise error

@@ -22,7 +22,6 @@ from hpctrain.custom_loop.multi_optimizer import each, optimizer_params
 from hpctrain.custom_loop.rng import take_new
 from hpctrain.errors import UsageError
 from hpctrain.models.checksum import checksum
-from hpctrain.models.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 
 _CHECK_AT_MOST_EVERY = 1024
@@ -58,14 +57,6 @@ class Attached(Door):
         ):
             self.undo.callback(hook.remove)
         self.undo.enter_context(refuse_ddp_wrappers(reducer.given, self._optimizers[-1]))
-
-    @property
-    def flat(self) -> FlatModel:
-        """The `FlatModel` that holds the model's parameters and gradients as flat vectors.
-
-        Local.
-        """
-        return self._model.flat
 
     def backward(self, loss: torch.Tensor | None, samples: int) -> None:
         """Backpropagate a mean loss, weighting each rank by its number of samples. Collective.

@@ -47,42 +47,42 @@ def clip(samples: int, batch: int, weighted: bool = False, comm=None) -> np.ndar
 def test_a_contrastive_loss_trains_as_in_one_process(size, samples, batch, weighted):
     """Also where the last batch has fewer samples than there are ranks."""
     alone = clip(samples, batch)
-    for found in run_threads(size, lambda comm: clip(samples, batch, weighted, comm)):
-        np.testing.assert_allclose(found, alone, rtol=1e-12, atol=1e-12)
+    for result in run_threads(size, lambda comm: clip(samples, batch, weighted, comm)):
+        np.testing.assert_allclose(result, alone, rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.parametrize(
     "dtype", [torch.bool, torch.uint8, torch.float16, torch.bfloat16, torch.float32, torch.cfloat]
 )
-def test_rows_come_in_rank_order_as_they_are(dtype):
+def test_rows_are_gathered_unchanged_in_rank_order(dtype):
     rows = torch.randn(6, 2, 3, generator=torch.Generator().manual_seed(0)).to(dtype)
     cuts = [0, 3, 3, 6]
 
     def rank_program(comm):
         with attach(nn.Linear(1, 1), comm=comm) as sync:
-            found = sync.gather(rows[cuts[comm.rank] : cuts[comm.rank + 1]])
-            assert found.dtype == dtype
-            assert torch.equal(found, rows)
+            result = sync.gather(rows[cuts[comm.rank] : cuts[comm.rank + 1]])
+            assert result.dtype == dtype
+            assert torch.equal(result, rows)
 
     run_threads(3, rank_program)
 
 
-def test_an_evaluation_in_a_last_small_batch_has_all_its_rows():
-    """Where a rank trains on nothing, and so on a sample that does not count."""
+def test_validation_during_a_padding_batch_gathers_all_rows():
+    """One rank has only a padding sample in the last training batch."""
 
     def rank_program(comm):
         loader = share(DataLoader(torch.arange(5.0)[:, None], 4), comm=comm)
         with attach(nn.Linear(1, 1), comm=comm) as sync:
-            found = []
+            result = []
             for x in loader:
-                found.append(sync.gather(x).flatten().tolist())
+                result.append(sync.gather(x).flatten().tolist())
                 with torch.no_grad():
                     scores = torch.cat(list(loader))
-                found.append(sync.gather(scores).flatten().sort().values.tolist())
-            return found
+                result.append(sync.gather(scores).flatten().sort().values.tolist())
+            return result
 
-    whole = [0, 1, 2, 3, 4]
-    assert run_threads(2, rank_program) == [[[0, 1, 2, 3], whole, [4], whole]] * 2
+    all_rows = [0, 1, 2, 3, 4]
+    assert run_threads(2, rank_program) == [[[0, 1, 2, 3], all_rows, [4], all_rows]] * 2
 
 
 @pytest.mark.parametrize(
@@ -95,11 +95,11 @@ def test_an_evaluation_in_a_last_small_batch_has_all_its_rows():
             lambda sync, x: (
                 (sync.gather(x) if sync.rank else (sync.gather(x), x)[1]).sum().backward()
             ),
-            r"rank 0 in backward\(\), rank 1 in the gradient of sync.gather.*all ranks diff",
+            r"rank 0 in backward\(\), rank 1 in the gradient of sync.gather.*all must diff",
         ),
     ],
 )
-def test_ranks_that_do_not_fit_are_told(use, message):
+def test_mismatched_gather_calls_are_rejected(use, message):
     def rank_program(comm):
         model = nn.Linear(3, 3)
         sync = attach(model, comm=comm)

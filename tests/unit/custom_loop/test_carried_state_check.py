@@ -1,4 +1,4 @@
-"""Whether a loop holds tensors over from one step to the next, which no checkpoint has."""
+"""Detection of tensors that a loop carries from one step to the next, which checkpoints miss."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hpctrain.errors import say
 
 
 def steps(count):
-    """As `sync.steps` of a tracked loop."""
+    """Yield step numbers like `sync.steps` in a tracked loop."""
     return noting_held_over(iter(range(count)), sys._getframe(1), lambda _, text: say(text))
 
 
@@ -21,7 +21,7 @@ def draw():
     return torch.zeros(2), torch.ones(2)
 
 
-def ahead():
+def prefetch():
     """nanoGPT's loop."""
     x, y = draw()
     best, began, mean = torch.tensor(9.0), 0, -1.0
@@ -37,23 +37,23 @@ def ahead():
         began = began + 1
 
 
-def ahead_under_a_bar():
+def prefetch_under_a_progress_bar():
     batch = {"inputs": draw()}
     for _, _ in zip(
         range(2),
         enumerate(steps(2)),
         strict=False,
     ):
-        loss = sum(one.sum() for one in batch["inputs"])
+        loss = sum(tensor.sum() for tensor in batch["inputs"])
         batch = {"inputs": draw(), "loss": loss}
 
 
 def state_of_an_environment():
-    seen = np.zeros(3)
+    observation = np.zeros(3)
     for _ in steps(3):
         with torch.no_grad():
-            action = torch.from_numpy(seen).sum()
-        seen = seen + float(action)
+            action = torch.from_numpy(observation).sum()
+        observation = observation + float(action)
 
 
 def hidden_state():
@@ -64,7 +64,7 @@ def hidden_state():
         hidden = hidden.tanh()
 
 
-def in_step():
+def no_prefetch():
     """All is fetched in the step that uses it."""
     x, rows = draw()
     for step in steps(3):
@@ -87,15 +87,15 @@ def one_step():
 @pytest.mark.parametrize(
     ("loop", "names"),
     [
-        (ahead, "x, y"),
-        (ahead_under_a_bar, "batch"),
-        (state_of_an_environment, "seen"),
+        (prefetch, "x, y"),
+        (prefetch_under_a_progress_bar, "batch"),
+        (state_of_an_environment, "observation"),
         (hidden_state, "hidden"),
-        (in_step, None),
+        (no_prefetch, None),
         (one_step, None),
     ],
 )
-def test_what_a_loop_holds_over_is_named(loop, names, capfd):
+def test_tensors_carried_across_steps_are_reported(loop, names, capfd):
     loop()
-    said = capfd.readouterr().err
-    assert f"the loop holds {names} over" in said if names else not said
+    stderr = capfd.readouterr().err
+    assert f"the loop holds {names} over" in stderr if names else not stderr

@@ -1,4 +1,4 @@
-"""`hpctrain.attach` around loops as people write them, ranks being threads."""
+"""`hpctrain.attach` in typical custom training loops, with threads as ranks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from hpctrain.transport.threads import RankError, run_threads
 @pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
 @pytest.mark.parametrize("size", [1, 2, 3])
 @pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
-def test_ranks_end_where_one_process_ends(loop, size):
+def test_parameters_match_a_single_process(loop, size):
     run_threads(size, lambda comm: ends_where_one_process_ends(comm, loop))
 
 
@@ -39,7 +39,7 @@ def with_ranks(size: int, program: Callable[..., object], **options: object) -> 
     return run_threads(size, rank_program)
 
 
-def test_weighted_passes_hold_the_mean_over_all_samples_so_far():
+def test_weighted_backward_gives_the_mean_over_all_accumulated_samples():
     """Also right after each `backward`, where the loop may clip."""
 
     def program(comm, sync, model, optimizer):
@@ -47,26 +47,28 @@ def test_weighted_passes_hold_the_mean_over_all_samples_so_far():
         for step in range(4):
             alone.zero_grad()
             optimizer.zero_grad(set_to_none=step % 2 == 0)
-            seen = []
+            batches = []
             for part in range(3):
                 inputs, targets = batch(10 * step + part, slice(None))
                 cuts = [0, 1 + part, 1 + part if step == 1 else 5, N]
-                mine = slice(cuts[comm.rank], cuts[comm.rank + 1])
+                local = slice(cuts[comm.rank], cuts[comm.rank + 1])
                 loss = (
-                    square(model(inputs[mine]), targets[mine]) if mine.stop > mine.start else None
+                    square(model(inputs[local]), targets[local])
+                    if local.stop > local.start
+                    else None
                 )
-                sync.backward(loss, samples=mine.stop - mine.start)
-                seen.append((inputs, targets))
-                everything = (torch.cat(parts) for parts in zip(*seen, strict=True))
-                whole = (lambda x, y: square(alone(x), y))(*everything)
-                expected = torch.autograd.grad(whole, list(alone.parameters()))
+                sync.backward(loss, samples=local.stop - local.start)
+                batches.append((inputs, targets))
+                everything = (torch.cat(parts) for parts in zip(*batches, strict=True))
+                full_loss = (lambda x, y: square(alone(x), y))(*everything)
+                expected = torch.autograd.grad(full_loss, list(alone.parameters()))
                 for parameter, gradient in zip(model.parameters(), expected, strict=True):
                     torch.testing.assert_close(parameter.grad, gradient, rtol=1e-10, atol=1e-12)
 
     with_ranks(3, program)
 
 
-def test_a_rank_with_fewer_batches_ends_with_what_the_others_have():
+def test_a_rank_with_fewer_batches_gets_the_final_state_at_join():
     def program(comm, sync, model, optimizer):
         for step in range(3 + 2 * comm.rank):
             inputs, targets = batch(step, slice(comm.rank, None, 3))
@@ -86,7 +88,7 @@ def test_a_rank_with_fewer_batches_ends_with_what_the_others_have():
 
 @pytest.mark.parametrize("renewed", ["group", "optimizer"])
 @pytest.mark.parametrize("weighted", [False, True])
-def test_a_head_that_takes_the_place_of_another_is_averaged(weighted, renewed):
+def test_a_replaced_head_is_averaged(weighted, renewed):
     """It has as many parameters. The ranks' parts of a batch have 3 and 2 samples."""
     inputs, targets = batch(0, slice(None))
 
@@ -113,8 +115,8 @@ def test_a_head_that_takes_the_place_of_another_is_averaged(weighted, renewed):
         return values([model])
 
     alone = loop()
-    for mine in run_threads(2, loop):
-        np.testing.assert_allclose(mine, alone, rtol=1e-9, atol=1e-12)
+    for local in run_threads(2, loop):
+        np.testing.assert_allclose(local, alone, rtol=1e-9, atol=1e-12)
 
 
 def test_a_new_layer_may_be_reached_on_one_rank_alone():
@@ -139,14 +141,14 @@ def test_a_layer_that_is_new_in_a_line_search_is_averaged():
         for parameter in model.parameters():
             nn.init.constant_(parameter, 0.5)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
-        mine = slice(None)
+        local = slice(None)
         if comm is not None:
             attach(model, optimizer, comm=comm)
-            mine = slice(comm.rank, None, 2)
+            local = slice(comm.rank, None, 2)
 
         def closure():
             optimizer.zero_grad()
-            loss = square(model(inputs[mine]), targets[mine])
+            loss = square(model(inputs[local]), targets[local])
             loss.backward()
             return loss
 
@@ -160,11 +162,11 @@ def test_a_layer_that_is_new_in_a_line_search_is_averaged():
         return values([model])
 
     alone = loop()
-    for mine in run_threads(2, loop):
-        np.testing.assert_allclose(mine, alone, rtol=1e-9, atol=1e-12)
+    for local in run_threads(2, loop):
+        np.testing.assert_allclose(local, alone, rtol=1e-9, atol=1e-12)
 
 
-def test_on_entry_all_ranks_have_rank_0s_optimizer():
+def test_attach_broadcasts_the_optimizer_state():
     def rank_program(comm):
         model = net().double()
         optimizer = torch.optim.Adam(model.parameters(), lr=0.01 / (1 + comm.rank))
@@ -181,7 +183,7 @@ def test_on_entry_all_ranks_have_rank_0s_optimizer():
     assert first[0][0]["lr"] == 0.01
 
 
-def test_inf_reaches_no_weights():
+def test_an_infinite_gradient_leaves_the_weights_unchanged():
     def program(comm, sync, model, optimizer):
         before = values([model])
         loss = square(model(batch(0, slice(None))[0]), torch.zeros(N, 1))
@@ -197,7 +199,7 @@ def test_inf_reaches_no_weights():
     with_ranks(2, program)
 
 
-def test_values_over_ranks():
+def test_mean_sum_and_broadcast():
     def program(comm, sync, model, optimizer):
         assert sync.mean(float(comm.rank)) == 0.5
         assert sync.mean(comm.rank, samples=1 + 2 * comm.rank) == 0.75
@@ -213,10 +215,10 @@ def test_values_over_ranks():
         assert sync.mean(torch.tensor(1.0, dtype=torch.float16), samples=70000) == 1
         with pytest.raises(UsageError, match="into one tensor"):
             sync.sum([1, 2])
-        told = {"best": (0.5, None), "at": [torch.arange(3) * (1 - comm.rank), np.float64(2)]}
-        said = sync.broadcast(told if comm.rank == 0 else None)
-        assert said["best"] == (0.5, None)
-        assert said["at"][0].tolist() == [0, 1, 2]
+        sent = {"best": (0.5, None), "at": [torch.arange(3) * (1 - comm.rank), np.float64(2)]}
+        received = sync.broadcast(sent if comm.rank == 0 else None)
+        assert received["best"] == (0.5, None)
+        assert received["at"][0].tolist() == [0, 1, 2]
         schedule = torch.optim.lr_scheduler.MultiStepLR(optimizer, [3, 5])
         schedule.last_epoch = 7 - comm.rank
         assert sync.broadcast(schedule).last_epoch == 7
@@ -291,7 +293,7 @@ def misuse_two_updates(comm, sync, model, optimizer):
         (misuse_complex_weights_of_one_rank, "differ after update 1"),
     ],
 )
-def test_what_would_drive_ranks_apart_is_refused(program, message):
+def test_misuse_that_makes_ranks_diverge_is_rejected(program, message):
     with pytest.raises(RankError) as caught:
         with_ranks(2, program, exchange=Dense(bucket_mib=1e-5))
     assert isinstance(caught.value.__cause__, UsageError)
@@ -306,7 +308,7 @@ def test_what_would_drive_ranks_apart_is_refused(program, message):
         Dense(wire_dtype="int4"),
     ],
 )
-def test_a_gradient_that_was_thrown_away_leaves_nothing_behind(exchange):
+def test_a_discarded_gradient_leaves_no_residual(exchange):
     def rank_program(comm):
         model = nn.Linear(40, 40, bias=False)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
@@ -329,37 +331,37 @@ def test_a_gradient_that_was_thrown_away_leaves_nothing_behind(exchange):
         Dense(wire_dtype="int4"),
     ],
 )
-@pytest.mark.parametrize("what", ["the scale of the loss", "the samples", "the parameters"])
-def test_what_is_held_back_arrives_whatever_changes(what, exchange):
+@pytest.mark.parametrize("change", ["the scale of the loss", "the samples", "the parameters"])
+def test_the_residual_is_fully_sent_after_a_change(change, exchange):
     """After some steps without a gradient all that came in has been sent."""
 
     def rank_program(comm):
         model = nn.Sequential(nn.Linear(40, 40, bias=False), nn.Linear(40, 1))
         model[1].requires_grad_(False)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-        scales = what == "the scale of the loss"
+        scales = change == "the scale of the loss"
         scaler = torch.amp.GradScaler("cpu", 2.0**16, growth_interval=2, enabled=scales)
-        given = torch.randn(40, 40, generator=torch.Generator().manual_seed(comm.rank))
+        gradient = torch.randn(40, 40, generator=torch.Generator().manual_seed(comm.rank))
         with attach(model, optimizer, exchange, comm, scaler=scaler) as sync:
             begun = model[0].weight.detach().clone()
             for step in range(30):
                 optimizer.zero_grad()
-                loss = scaler.scale((model[0].weight * given * float(step < 2)).sum())
-                if what == "the parameters" and step > 1:
+                loss = scaler.scale((model[0].weight * gradient * float(step < 2)).sum())
+                if change == "the parameters" and step > 1:
                     loss = loss + 1e-6 * model[1].requires_grad_(True).weight.sum()
-                if what == "the samples":
+                if change == "the samples":
                     sync.backward(loss, samples=64 if step < 2 else 4)
                 else:
                     loss.backward()
                 scaler.step(optimizer)
                 scaler.update()
-        return (begun - model[0].weight.detach()), given
+        return (begun - model[0].weight.detach()), gradient
 
-    (moved, mine), (_, other) = run_threads(2, rank_program, node_of=[0, 1])
-    torch.testing.assert_close(moved, mine + other, rtol=1e-4, atol=1e-4)
+    (moved, local), (_, other) = run_threads(2, rank_program, node_of=[0, 1])
+    torch.testing.assert_close(moved, local + other, rtol=1e-4, atol=1e-4)
 
 
-def test_an_optimizer_that_computes_the_loss_itself_asks_for_it():
+def test_step_without_a_required_closure_is_rejected():
     def rank_program(comm):
         model = nn.Linear(4, 1).double()
         with attach(model, torch.optim.LBFGS(model.parameters()), comm=comm) as sync:
@@ -370,7 +372,7 @@ def test_an_optimizer_that_computes_the_loss_itself_asks_for_it():
         run_threads(2, rank_program)
 
 
-def test_ranks_that_read_the_same_batches_are_told(capfd):
+def test_identical_batches_on_all_ranks_cause_a_warning(capfd):
     def program(comm, sync, model, optimizer):
         for step in range(5):
             inputs, targets = batch(step, slice(None))
@@ -381,7 +383,7 @@ def test_ranks_that_read_the_same_batches_are_told(capfd):
     assert capfd.readouterr().err.count("hpctrain.share(loader)") == 1
 
 
-def test_a_scaler_must_be_told_where_gradients_are_held_back():
+def test_error_feedback_needs_the_grad_scaler():
     def rank_program(comm):
         model = nn.Linear(40, 40)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
@@ -394,15 +396,15 @@ def test_a_scaler_must_be_told_where_gradients_are_held_back():
         run_threads(2, rank_program)
 
 
-@pytest.mark.parametrize("door", [attach, reconcile])
-def test_a_model_in_ddp_is_refused(door):
+@pytest.mark.parametrize("entry_point", [attach, reconcile])
+def test_a_model_in_ddp_is_refused(entry_point):
     """Its replicas would never differ, and a sum of its sums means nothing."""
 
     def body(comm):
         wrapped = nn.parallel.DistributedDataParallel.__new__(nn.parallel.DistributedDataParallel)
         nn.Module.__init__(wrapped)
         wrapped.module, wrapped.process_group = nn.Linear(2, 1), SimpleNamespace(size=lambda: 2)
-        door(wrapped, torch.optim.SGD(wrapped.parameters(), lr=0.1), comm=comm)
+        entry_point(wrapped, torch.optim.SGD(wrapped.parameters(), lr=0.1), comm=comm)
 
     with pytest.raises(RankError) as caught:
         run_threads(2, body)

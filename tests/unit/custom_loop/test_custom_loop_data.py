@@ -1,4 +1,4 @@
-"""`hpctrain.share` with the data sets and samplers that people have."""
+"""`hpctrain.share` with common data sets and samplers."""
 
 from __future__ import annotations
 
@@ -73,38 +73,38 @@ def shuffled_by_its_batches():
 
 @pytest.mark.parametrize("make", [shuffled, shuffled_by_its_batches])
 @pytest.mark.parametrize("saved_at", [4, 5], ids=["between two epochs", "in an epoch"])
-def test_a_generator_of_ones_own_goes_on(make, saved_at):
+def test_a_sampler_with_a_private_generator_resumes(make, saved_at):
     def rank_program(comm):
         loader, states = share(make(), comm=comm), []
         loader.between = lambda: states.append(copy.deepcopy(loader.state_dict()))
-        whole = [batch.tolist() for _ in range(3) for batch in loader]
+        expected = [batch.tolist() for _ in range(3) for batch in loader]
         again = share(make(), comm=comm)
         again.load_state_dict(states[saved_at])
         done = states[saved_at]["batches"]
-        assert [batch.tolist() for _ in range(2) for batch in again] == whole[done:]
-        assert whole[:3] != whole[3:6]
+        assert [batch.tolist() for _ in range(2) for batch in again] == expected[done:]
+        assert expected[:3] != expected[3:6]
 
     run_threads(2, rank_program)
 
 
-def test_ranks_may_leave_an_evaluation_where_they_like():
-    """Of batches with a single sample one rank has all."""
+def test_ranks_may_break_out_of_validation_at_different_batches():
+    """Rank 0 gets every batch, because each has a single sample."""
 
     def rank_program(comm):
-        loader, taken = share(DataLoader(range(200), 1), comm=comm), []
+        loader, consumed = share(DataLoader(range(200), 1), comm=comm), []
         with torch.no_grad():
             for x in loader:
-                taken.append(int(x))
-                if len(taken) == 10:
+                consumed.append(int(x))
+                if len(consumed) == 10:
                     break
         comm.barrier()
-        return taken
+        return consumed
 
     assert run_threads(2, rank_program) == [list(range(10)), []]
 
 
-class Some(Sampler):
-    """It does not say how many there are."""
+class Unsized(Sampler):
+    """A sampler without a length."""
 
     def __iter__(self):
         return iter([3, 1, 2, 0, 5])
@@ -113,25 +113,25 @@ class Some(Sampler):
 @pytest.mark.parametrize(
     ("loader", "expected"),
     [
-        (DataLoader(range(6), 2, sampler=Some()), [[3, 1], [2, 0], [5]]),
+        (DataLoader(range(6), 2, sampler=Unsized()), [[3, 1], [2, 0], [5]]),
         (DataLoader(range(6), 8, drop_last=True), []),
     ],
     ids=["no length", "no batch"],
 )
-def test_a_tracked_loader_of_any_length(tmp_path, loader, expected):
+def test_loaders_without_a_length_or_without_batches_can_be_tracked(tmp_path, loader, expected):
     def rank_program(comm):
         model = nn.Linear(1, 1)
         with attach(model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm) as sync:
-            mine = share(loader, comm=comm)
-            sync.track(loader=mine, out=tmp_path)
-            return [batch.tolist() for batch in mine]
+            shared = share(loader, comm=comm)
+            sync.track(loader=shared, out=tmp_path)
+            return [batch.tolist() for batch in shared]
 
     assert run_threads(1, rank_program) == [expected]
 
 
 @given(st.integers(1, 3), st.integers(2, 12), st.integers(2, 7), st.booleans())
 @settings(max_examples=15, deadline=None)
-def test_update_bn_gives_all_ranks_the_statistics_of_all_samples(size, samples, batch, made):
+def test_update_bn_gives_all_ranks_the_statistics_of_all_samples(size, samples, batch, synced):
     """Also of a model whose layers see all samples anyway, and of batches that are made anew."""
     assume(samples % batch != 1)  # torch refuses a single one
     inputs = torch.randn(samples, 2, generator=torch.Generator().manual_seed(0)).double()
@@ -142,14 +142,14 @@ def test_update_bn_gives_all_ranks_the_statistics_of_all_samples(size, samples, 
         loader = DataLoader(TensorDataset(inputs + torch.arange(samples)[:, None]), batch)
         if comm is not None:
             loader = share(loader, comm=comm)
-            attach(model, comm=comm, sync_batchnorm=made)
+            attach(model, comm=comm, sync_batchnorm=synced)
         averaged = AveragedModel(model)
-        for one in (model, averaged):
-            update_bn((x for (x,) in loader) if made else loader, one)
-            assert one.training
+        for module in (model, averaged):
+            update_bn((x for (x,) in loader) if synced else loader, module)
+            assert module.training
         buffers = [*model.buffers(), *averaged.buffers()]
         return torch.cat([buffer.double().flatten() for buffer in buffers])
 
     alone = statistics()
-    for found in run_threads(size, statistics):
-        torch.testing.assert_close(found, alone, rtol=1e-12, atol=1e-12)
+    for result in run_threads(size, statistics):
+        torch.testing.assert_close(result, alone, rtol=1e-12, atol=1e-12)

@@ -1,4 +1,4 @@
-"""The lines that a custom training loop gets in metrics.jsonl."""
+"""The rows that a custom training loop writes to metrics.jsonl."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hpctrain.transport.threads import RankError, run_threads
 from tests.recorded import lines
 
 
-def test_batches_are_whole_ones_and_what_nobody_counts_is_unknown(tmp_path):
+def test_rows_report_the_full_batch_size_and_no_samples_without_a_loader(tmp_path):
     """The last batch of an epoch is smaller, which is no change of the batch."""
 
     def rank_program(comm, folder, count):
@@ -29,10 +29,10 @@ def test_batches_are_whole_ones_and_what_nobody_counts_is_unknown(tmp_path):
                     sync.step()
 
     run_threads(2, lambda comm: rank_program(comm, "loader", "epochs"))
-    found = lines(tmp_path / "loader")
-    assert [line["step"] for line in found] == [1, 10, 20, 30, 36]
-    assert {line["batch_global"] for line in found} == {8}
-    assert found[-1]["samples"] == 240
+    rows = lines(tmp_path / "loader")
+    assert [line["step"] for line in rows] == [1, 10, 20, 30, 36]
+    assert {line["batch_global"] for line in rows} == {8}
+    assert rows[-1]["samples"] == 240
     run_threads(2, lambda comm: rank_program(comm, "none", "steps"))
     assert {line["samples"] for line in lines(tmp_path / "none")} == {None}
     assert read_status(tmp_path / "none").epoch == 0
@@ -73,7 +73,7 @@ def recorded(run, name):
 
 @pytest.mark.parametrize("replicas", [False, True])
 @pytest.mark.parametrize("batches", [1, 3, 10, 23])
-def test_a_value_appears_at_its_step_and_no_line_spans_two_epochs(batches, replicas, tmp_path):
+def test_a_value_appears_at_its_step_and_no_row_spans_two_epochs(batches, replicas, tmp_path):
     run_threads(2, lambda comm: record_epochs(comm, tmp_path, batches, replicas=replicas))
     assert recorded(tmp_path, "score") == [(batches * n, n / 10) for n in range(1, 5)]
     assert recorded(tmp_path, "probe") == [(n, n) for n in range(7, 4 * batches + 1, 7)]

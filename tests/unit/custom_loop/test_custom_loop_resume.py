@@ -1,4 +1,4 @@
-"""Scripts that keep their own loop go on after a stop, whatever optimizer they have."""
+"""Custom training loops resume exactly after a stop, with any optimizer."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 class Signs(torch.optim.Optimizer):
-    """One of a person's own, which knows nothing of torch's options."""
+    """A user-defined optimizer that knows nothing of torch's options."""
 
     def __init__(self, params, lr):
         super().__init__(params, {"lr": lr})
@@ -26,8 +26,8 @@ class Signs(torch.optim.Optimizer):
         loss = closure() if closure else None
         for group in self.param_groups:
             for p in group["params"]:
-                seen = self.state[p]["seen"] = self.state[p].get("seen", 0) + 1
-                p.sub_(p.grad.sgn(), alpha=group["lr"] / seen)
+                count = self.state[p]["seen"] = self.state[p].get("seen", 0) + 1
+                p.sub_(p.grad.sgn(), alpha=group["lr"] / count)
         return loss
 
 
@@ -42,7 +42,7 @@ class Rows(nn.EmbeddingBag):
 
 
 class Waves(nn.Module):
-    """With complex weights."""
+    """A module with complex weights."""
 
     def __init__(self):
         super().__init__()
@@ -84,23 +84,23 @@ def script(comm, out, kind, stop_at=None):
     [torch.optim.Muon, torch.optim.Adafactor, torch.optim.LBFGS, torch.optim.SparseAdam, Signs],
     ids=lambda kind: kind.__name__,
 )
-def test_a_run_with_any_optimizer_goes_on(tmp_path, kind):
-    whole = run_threads(2, lambda comm: script(comm, tmp_path / "whole", kind))
+def test_a_run_resumes_with_any_optimizer(tmp_path, kind):
+    expected = run_threads(2, lambda comm: script(comm, tmp_path / "whole", kind))
     with pytest.raises(RankError) as caught:
         run_threads(2, lambda comm: script(comm, tmp_path / "parts", kind, stop_at=2))
     assert isinstance(caught.value.__cause__, SystemExit)
     assert caught.value.__cause__.code == EXIT_STOPPED
-    assert run_threads(2, lambda comm: script(comm, tmp_path / "parts", kind)) == whole
+    assert run_threads(2, lambda comm: script(comm, tmp_path / "parts", kind)) == expected
 
 
-def muon_and_adamw(comm, out, door, stop_at=None):
+def muon_and_adamw(comm, out, entry, stop_at=None):
     """Six updates of a model with an optimizer for its matrix and one for the rest."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 1)).double()
     muon = torch.optim.Muon([model[0].weight], lr=0.05)
     adamw = torch.optim.AdamW([model[0].bias, *model[2].parameters()], lr=0.01)
     schedule = torch.optim.lr_scheduler.ExponentialLR(muon, 0.7)
-    if door is attach:
+    if entry is attach:
         sync = attach(model, [muon, adamw], comm=comm)
         sync.track(out=out, schedule=schedule)
     else:
@@ -118,16 +118,18 @@ def muon_and_adamw(comm, out, door, stop_at=None):
     return [p.tolist() for p in model.parameters()]
 
 
-@pytest.mark.parametrize(("door", "ranks"), [(attach, 2), (track, 1)])
-def test_two_optimizers_of_a_model_go_on(tmp_path, capfd, door, ranks):
-    whole = run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "whole", door))
+@pytest.mark.parametrize(("entry", "ranks"), [(attach, 2), (track, 1)])
+def test_two_optimizers_of_a_model_resume(tmp_path, capfd, entry, ranks):
+    expected = run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "whole", entry))
     with pytest.raises(RankError):
-        run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "parts", door, stop_at=3))
-    assert run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "parts", door)) == whole
+        run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "parts", entry, stop_at=3))
+    assert (
+        run_threads(ranks, lambda comm: muon_and_adamw(comm, tmp_path / "parts", entry)) == expected
+    )
     assert "not saved" not in capfd.readouterr().err
 
 
-class Ahead:
+class Prefetcher:
     """A batch that is fetched before the update that comes first."""
 
     def __init__(self, as_text):
@@ -135,8 +137,8 @@ class Ahead:
         self.batch = torch.randn(2, 4, dtype=torch.float64)
 
     def fetch(self):
-        found, self.batch = self.batch, torch.randn(2, 4, dtype=torch.float64)
-        return found
+        current, self.batch = self.batch, torch.randn(2, 4, dtype=torch.float64)
+        return current
 
     def state_dict(self):
         return {"batch": self.batch.tolist() if self.as_text else self.batch}
@@ -146,7 +148,7 @@ class Ahead:
 
 
 @pytest.mark.parametrize("as_text", [False, True])
-def test_a_batch_fetched_ahead_is_kept_by_an_object(tmp_path, capfd, as_text):
+def test_a_prefetched_batch_in_a_stateful_object_is_restored(tmp_path, capfd, as_text):
     """Each rank has its own. With other ranks than wrote it, all begin with that of rank 0."""
 
     def rank_program(comm, out, stop_at=None):
@@ -154,52 +156,56 @@ def test_a_batch_fetched_ahead_is_kept_by_an_object(tmp_path, capfd, as_text):
         model = nn.Linear(4, 1, dtype=torch.float64)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with attach(model, optimizer, comm=comm) as sync:
-            batches, seen = Ahead(as_text), []
+            batches, used = Prefetcher(as_text), []
             sync.track(out=tmp_path / out, batches=batches)
             for step in sync.steps(5):
                 if step == stop_at:
                     sync._script.tracking._keeper.stop._stop_file_seen = True
-                seen.append(batches.fetch())
-                model(seen[-1]).square().mean().backward()
+                used.append(batches.fetch())
+                model(used[-1]).square().mean().backward()
                 sync.step()
-            return [part.tolist() for part in (model.weight, *seen[-2:])]
+            return [part.tolist() for part in (model.weight, *used[-2:])]
 
-    whole = run_threads(2, lambda comm: rank_program(comm, "whole"))
+    expected = run_threads(2, lambda comm: rank_program(comm, "whole"))
     with pytest.raises(RankError):
         run_threads(2, lambda comm: rank_program(comm, "parts", stop_at=2))
     shutil.copytree(tmp_path / "parts", tmp_path / "fewer")
-    assert run_threads(2, lambda comm: rank_program(comm, "parts")) == whole
-    assert run_threads(1, lambda comm: rank_program(comm, "fewer"))[0][1] == whole[0][1]
+    assert run_threads(2, lambda comm: rank_program(comm, "parts")) == expected
+    assert run_threads(1, lambda comm: rank_program(comm, "fewer"))[0][1] == expected[0][1]
     assert "holds" not in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("loops", [1, 6])
-def test_each_replica_goes_on_with_what_it_has(tmp_path, loops):
+def test_each_replica_resumes_with_its_local_state(tmp_path, loops):
     """Also with whole numbers and text, which are equal on all ranks that train one model."""
 
     def rank_program(comm, out, stop_at=None):
         model = nn.Linear(4, 1, bias=False)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        held = {"batch": torch.tensor([comm.rank]), "best": comm.rank, "name": f"rank {comm.rank}"}
+        counters = {
+            "batch": torch.tensor([comm.rank]),
+            "best": comm.rank,
+            "name": f"rank {comm.rank}",
+        }
         with reconcile(model, optimizer, Average(every=2), comm=comm) as sync:
-            sync.track(out=tmp_path / out, held=held)
+            sync.track(out=tmp_path / out, held=counters)
             for _ in range(loops):
                 for step in sync.steps(24 // loops):
                     if step == stop_at:
                         sync._script.tracking._keeper.stop._stop_file_seen = True
-                    held["batch"] = held["batch"] + 1
-                    held["best"] *= 2
+                    counters["batch"] = counters["batch"] + 1
+                    counters["best"] *= 2
                     optimizer.step()
-        return held
+        return counters
 
-    whole = run_threads(2, lambda comm: rank_program(comm, "whole"))
+    expected = run_threads(2, lambda comm: rank_program(comm, "whole"))
     with pytest.raises(RankError) as caught:
         run_threads(2, lambda comm: rank_program(comm, "parts", stop_at=1))
     assert isinstance(caught.value.__cause__, SystemExit)
-    assert run_threads(2, lambda comm: rank_program(comm, "parts")) == whole
+    assert run_threads(2, lambda comm: rank_program(comm, "parts")) == expected
 
 
-def test_an_optimizer_that_is_not_saved_is_named(tmp_path, capfd):
+def test_an_untracked_optimizer_causes_a_warning(tmp_path, capfd):
     """Programs for sharpness-aware minimisation keep one inside, whose state theirs lacks."""
 
     def rank_program(comm):
@@ -220,8 +226,8 @@ def test_an_optimizer_that_is_not_saved_is_named(tmp_path, capfd):
     assert capfd.readouterr().err.count("SGD, is not saved") == 1
 
 
-def test_a_complete_script_that_is_started_again_fails_for_nothing_that_its_loop_makes(tmp_path):
-    """As `print(loss)` behind the loop does: a job that is requeued by mistake ends with 0."""
+def test_relaunching_a_finished_script_tolerates_unset_loop_variables(tmp_path):
+    """A job that is requeued by mistake exits with 0, even with `print(loss)` after its loop."""
 
     def rank_program(comm, count):
         model = nn.Linear(2, 1)
@@ -230,8 +236,8 @@ def test_a_complete_script_that_is_started_again_fails_for_nothing_that_its_loop
             for _ in sync.steps(count):
                 model(torch.ones(1, 2)).mean().backward()
                 sync.step()
-            ask = sync._script.tracking.was_complete
-            return ask(NameError("loss")), ask(UsageError("no folder"))
+            was_complete = sync._script.tracking.was_complete
+            return was_complete(NameError("loss")), was_complete(UsageError("no folder"))
 
     for count, past in ((2, False), (2, True), (3, False)):
         assert run_threads(2, lambda comm, n=count: rank_program(comm, n)) == [(past, False)] * 2

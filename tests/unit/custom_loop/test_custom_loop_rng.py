@@ -1,4 +1,4 @@
-"""What the ranks of a loop of one's own draw: each its own noise, and all the same permutations."""
+"""Ranks of a custom training loop draw different noise but identical permutations."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ ORDERS = {
     "random.shuffle": lambda: (numbers := list(range(N)), shuffle(numbers))[0],
     "random.sample": lambda: random.sample(range(N), k=N),
     "np.permutation": lambda: np.random.permutation(N).tolist(),  # noqa: NPY002
-    "np.shuffle": lambda: (found := np.arange(N), np.random.shuffle(found))[0].tolist(),  # noqa: NPY002
+    "np.shuffle": lambda: (order := np.arange(N), np.random.shuffle(order))[0].tolist(),  # noqa: NPY002
     "DataLoader": lambda: [int(x) for x in DataLoader(range(N), 1, shuffle=True)],
     "weighted": lambda: list(WeightedRandomSampler(range(1, N), N)),
 }
@@ -64,7 +64,7 @@ def averaged(model, comm):
 
 
 @pytest.mark.parametrize("begin", [sgd, averaged])
-def test_noise_differs_between_ranks_and_rank_0_draws_what_one_process_does(begin):
+def test_noise_differs_between_ranks_and_rank_0_matches_a_single_process(begin):
     def rank_program(comm=None):
         seeded_alike()
         model = nn.Linear(3, 2)
@@ -72,14 +72,14 @@ def test_noise_differs_between_ranks_and_rank_0_draws_what_one_process_does(begi
             begin(model, comm)
         return noise()
 
-    found = run_threads(3, rank_program)
-    assert found[0] == run_threads(1, rank_program)[0] == rank_program()
-    for name in found[0]:
-        assert len({str(rank[name]) for rank in found}) == 3, name
+    result = run_threads(3, rank_program)
+    assert result[0] == run_threads(1, rank_program)[0] == rank_program()
+    for name in result[0]:
+        assert len({str(rank[name]) for rank in result}) == 3, name
 
 
 @pytest.mark.parametrize("name", ORDERS)
-def test_an_order_of_the_data_is_equal_also_after_unequal_noise(name):
+def test_data_order_is_equal_on_all_ranks_after_unequal_noise(name):
     def rank_program(comm):
         seeded_alike()
         sync = sgd(nn.Linear(3, 2), comm)
@@ -90,22 +90,22 @@ def test_an_order_of_the_data_is_equal_also_after_unequal_noise(name):
         sync.join()
         return orders, noise()
 
-    one, *others = run_threads(3, rank_program)
-    assert others == [one, one]  # after the end the noise is equal too: for the next model
-    assert one[0][0] != one[0][1]
+    rank0, *others = run_threads(3, rank_program)
+    assert others == [rank0, rank0]  # after the end the noise is equal too: for the next model
+    assert rank0[0][0] != rank0[0][1]
 
 
-def test_a_library_that_is_seeded_draws_the_same_in_each_start():
+def test_a_seeded_library_is_reproducible_beside_an_unseeded_one():
     def rank_program(comm, start):
         seeded_alike()
         random.seed(start)
         sgd(nn.Linear(3, 2), comm)
         return torch.rand(3).tolist(), random.random()
 
-    (_, (one, chance)), (_, (other, another)) = (
+    (_, (rank0, chance)), (_, (other, another)) = (
         run_threads(2, lambda comm, start=start: rank_program(comm, start)) for start in (1, 2)
     )
-    assert one == other
+    assert rank0 == other
     assert chance != another
 
 
@@ -118,7 +118,7 @@ def test_permutations_are_those_of_one_process():
     assert run_threads(2, rank_program) == 2 * run_threads(1, rank_program)
 
 
-def test_seeds_in_the_loop_count():
+def test_reseeding_inside_the_loop_takes_effect():
     def rank_program(comm):
         sgd(nn.Linear(3, 2), comm)
         seeded_alike()
@@ -127,8 +127,8 @@ def test_seeds_in_the_loop_count():
         assert first == ([draw() for draw in ORDERS.values()], noise())
         return first
 
-    one, other = run_threads(2, rank_program)
-    assert one == other
+    rank0, other = run_threads(2, rank_program)
+    assert rank0 == other
 
 
 def test_ranks_that_were_seeded_differently_keep_their_seeds():
@@ -157,7 +157,7 @@ class Masked(nn.Module):
         return self.layer(x)
 
 
-def test_a_mask_in_a_model_is_computed_again_as_it_was():
+def test_activation_checkpointing_reproduces_a_permutation_mask():
     def rank_program(comm):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(3, 3), Masked())
@@ -167,11 +167,11 @@ def test_a_mask_in_a_model_is_computed_again_as_it_was():
         assert model[1].seen[0] == model[1].seen[1]
         return model[1].seen[0]
 
-    one, other = run_threads(2, rank_program)
-    assert one != other
+    rank0, other = run_threads(2, rank_program)
+    assert rank0 != other
 
 
-class Restless(torch.optim.SGD):
+class NoisySgd(torch.optim.SGD):
     """Adds noise to the parameters, as Langevin dynamics does."""
 
     def step(self, closure=None):
@@ -188,7 +188,7 @@ def test_an_optimizer_draws_the_same_on_all_ranks(closes):
     def rank_program(comm):
         torch.manual_seed(0)
         model, masks = nn.Linear(3, 2), []
-        optimizer = Restless(model.parameters(), lr=0.1)
+        optimizer = NoisySgd(model.parameters(), lr=0.1)
         sync = attach(model, optimizer, comm=comm)
 
         def closure():
@@ -200,16 +200,16 @@ def test_an_optimizer_draws_the_same_on_all_ranks(closes):
 
         for _ in range(4):
             optimizer.step(closure) if closes else (closure(), optimizer.step())
-        found = model.weight.tolist()
+        result = model.weight.tolist()
         sync.join()
-        return found, masks
+        return result, masks
 
-    (one, mask), (other, another) = run_threads(2, rank_program)
-    assert one == other
+    (rank0, mask), (other, another) = run_threads(2, rank_program)
+    assert rank0 == other
     assert all(a != b for a, b in zip(mask, another, strict=True))
 
 
-def test_a_step_that_fails_leaves_later_draws_alone():
+def test_a_failed_step_does_not_disturb_the_rng_later():
     class Fails(torch.optim.SGD):
         def step(self, closure=None):
             raise RuntimeError("of the optimizer")
@@ -232,7 +232,7 @@ def test_a_step_that_fails_leaves_later_draws_alone():
 
 
 @pytest.mark.parametrize("make", [nn.Linear, lambda *shape: Drawn(*shape)], ids=["torch's", "own"])
-def test_layers_made_on_the_way_are_those_of_rank_0(make):
+def test_layers_added_during_training_are_broadcast_from_rank_0(make):
     def rank_program(comm):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(3, 3), nn.Dropout())
@@ -245,8 +245,8 @@ def test_layers_made_on_the_way_are_those_of_rank_0(make):
             one_pass(model, optimizer)
         return [p.tolist() for p in model.parameters()]
 
-    one, other = run_threads(2, rank_program)
-    assert one == other
+    rank0, other = run_threads(2, rank_program)
+    assert rank0 == other
 
 
 class Drawn(nn.Module):
@@ -269,8 +269,8 @@ def test_permutations_become_equal_again_when_one_rank_has_shuffled_alone():
         one_pass(model)
         return torch.randperm(100).tolist()
 
-    one, other = run_threads(2, rank_program)
-    assert one == other
+    rank0, other = run_threads(2, rank_program)
+    assert rank0 == other
 
 
 @pytest.mark.parametrize("alone", [lambda: torch.randperm(5), lambda: torch.manual_seed(5)])
@@ -301,26 +301,26 @@ def drawn_in(folder, stop_at=None):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         sync = attach(model, optimizer, comm=comm)
         sync.track(out=folder)
-        found = {}
+        result = {}
         for step in sync.steps(4):
             if step == stop_at:
                 sync._script.tracking._keeper.stop._stop_file_seen = True
-            found[step] = [draw() for draw in ORDERS.values()], noise()
+            result[step] = [draw() for draw in ORDERS.values()], noise()
             one_pass(model, optimizer)
         sync.join()
-        return found
+        return result
 
     return script
 
 
-def test_a_continued_run_draws_on(tmp_path):
-    whole = run_threads(2, drawn_in(tmp_path / "whole"))
+def test_a_resumed_run_continues_its_random_sequences(tmp_path):
+    expected = run_threads(2, drawn_in(tmp_path / "whole"))
     for parts in ("as many ranks", "more"):
         with pytest.raises(RankError, match="SystemExit"):
             run_threads(2, drawn_in(tmp_path / parts, stop_at=1))
     same = run_threads(2, drawn_in(tmp_path / "as many ranks"))
-    assert same == [{step: rank[step] for step in (2, 3)} for rank in whole]
-    more = run_threads(3, drawn_in(tmp_path / "more"))
+    assert same == [{step: rank[step] for step in (2, 3)} for rank in expected]
+    resized = run_threads(3, drawn_in(tmp_path / "more"))
     for step in (2, 3):
-        assert all(rank[step][0] == whole[0][step][0] for rank in more)
-        assert len({str(rank[step][1]) for rank in more}) == 3
+        assert all(rank[step][0] == expected[0][step][0] for rank in resized)
+        assert len({str(rank[step][1]) for rank in resized}) == 3

@@ -1,4 +1,4 @@
-"""Top-k in a loop of one's own: sent while the pass computes, undone where that was for nothing."""
+"""Top-k in a custom training loop: overlap with backward, and rollback of discarded passes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def exchange(algorithm: str = "gather", **keys: object) -> Topk:
     return Topk(gives="gradient", algorithm=algorithm, **keys)
 
 
-def given(rank: int, step: int) -> list[Tensor]:
+def gradient_for(rank: int, step: int) -> list[Tensor]:
     """A gradient with large and small entries."""
     random = torch.Generator().manual_seed(10 * step + rank)
     return [
@@ -53,7 +53,7 @@ def samples_of(rank: int, step: int) -> int:
 @pytest.mark.parametrize(
     ("algorithm", "node_of"), [("gather", [0, 1]), ("owner", [0, 1, 1]), ("exclusive", [0, 1, 2])]
 )
-def test_what_came_out_and_what_waits_is_the_sum_of_the_means(algorithm, node_of, means):
+def test_updates_plus_residual_equal_the_sum_of_mean_gradients(algorithm, node_of, means):
     """Also where the passes differ in samples, and in how many ranks have a loss."""
     size, steps = len(node_of), 9
 
@@ -65,17 +65,19 @@ def test_what_came_out_and_what_waits_is_the_sum_of_the_means(algorithm, node_of
             for step in range(steps):
                 n = samples_of(comm.rank, step)
                 if means == "of samples":
-                    sync.backward(loss(model, given(comm.rank, step)) if n else None, samples=n)
+                    sync.backward(
+                        loss(model, gradient_for(comm.rank, step)) if n else None, samples=n
+                    )
                 elif n:
-                    loss(model, given(comm.rank, step)).backward()
+                    loss(model, gradient_for(comm.rank, step)).backward()
                 sync.step()
-            owed = sync._model.states("0")["exchange.0"].tensors["residual"]
-            waits = torch.zeros(sync.flat.n_params)
-            for span, values in zip(owed.pieces.spans, split(owed), strict=True):
-                waits[span.indices()] += values
-            comm.allreduce(waits.numpy())
-            where = sync.flat.views(waits)
-            by_name = dict(zip(sync.flat.names, where, strict=True))
+            state = sync._model.states("0")["exchange.0"].tensors["residual"]
+            residual = torch.zeros(sync.model.flat.n_params)
+            for span, values in zip(state.pieces.spans, split(state), strict=True):
+                residual[span.indices()] += values
+            comm.allreduce(residual.numpy())
+            where = sync.model.flat.views(residual)
+            by_name = dict(zip(sync.model.flat.names, where, strict=True))
         return joined(list(model)), joined([by_name[str(i)] for i in range(len(SHAPES))])
 
     expected = torch.zeros(sum(np.prod(shape) for shape in SHAPES))
@@ -84,14 +86,14 @@ def test_what_came_out_and_what_waits_is_the_sum_of_the_means(algorithm, node_of
         counts = numbers if means == "of samples" else [int(n > 0) for n in numbers]
         total = 1 if means == "none, but sums" else max(1, sum(counts))
         for rank, count in enumerate(counts):
-            expected += joined(given(rank, step)) * (count / total)
-    for moved, waits in run_threads(size, rank_program, node_of=node_of):
-        assert waits.any()
-        torch.testing.assert_close(waits - moved, expected, rtol=1e-5, atol=1e-5)
+            expected += joined(gradient_for(rank, step)) * (count / total)
+    for moved, residual in run_threads(size, rank_program, node_of=node_of):
+        assert residual.any()
+        torch.testing.assert_close(residual - moved, expected, rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize("algorithm", [*ALGORITHMS, "dense in 4 bits"])
-def test_passes_that_were_for_nothing_change_no_bit(algorithm):
+def test_discarded_backward_passes_change_no_bit(algorithm):
     """One or several before an update; also in what a checkpoint of that moment holds."""
 
     in_bits = Dense(wire_dtype="int4", bucket_mib=0.001)
@@ -104,12 +106,12 @@ def test_passes_that_were_for_nothing_change_no_bit(algorithm):
         with attach(model, optimizer, config, comm) as sync:
             for step in range(8):
                 for number in range(wasted[step % len(wasted)]):
-                    loss(model, given(comm.rank, 100 * step + number)).backward()
-                owed = sync._model.states("0")["exchange.0"]
-                stored.append(owed.tensors["residual"].tensor.clone())
+                    loss(model, gradient_for(comm.rank, 100 * step + number)).backward()
+                state = sync._model.states("0")["exchange.0"]
+                stored.append(state.tensors["residual"].tensor.clone())
                 optimizer.zero_grad(set_to_none=step % 2 == 0)
                 for part in range(1 + step % 3):  # they add up to the gradient of an update
-                    loss(model, given(comm.rank, 10 * step + part)).backward()
+                    loss(model, gradient_for(comm.rank, 10 * step + part)).backward()
                 optimizer.step()
                 optimizer.zero_grad()
         return joined(list(model)), torch.stack(stored)
@@ -117,14 +119,14 @@ def test_passes_that_were_for_nothing_change_no_bit(algorithm):
     def run(*wasted):
         return run_threads(3, lambda comm: program(comm, wasted), node_of=[0, 1, 2])
 
-    for mine, plain in zip(run(0, 1, 3), run(0), strict=True):
-        assert torch.equal(mine[0], plain[0])
-        assert torch.equal(mine[1], plain[1])
+    for result, plain in zip(run(0, 1, 3), run(0), strict=True):
+        assert torch.equal(result[0], plain[0])
+        assert torch.equal(result[1], plain[1])
 
 
 @pytest.mark.parametrize("who", ["the loop itself", "another optimizer"])
-def test_gradients_may_be_used_by_others_than_the_given_optimizer(who):
-    """What was not sent of them is then sent later, as with the given one."""
+def test_manual_updates_and_other_optimizers_keep_the_residual(who):
+    """The unsent part of their gradients is sent later, as with the attached optimizer."""
 
     def rank_program(comm, who):
         model = nn.ParameterList([torch.zeros(shape) for shape in SHAPES])
@@ -133,7 +135,7 @@ def test_gradients_may_be_used_by_others_than_the_given_optimizer(who):
             if who == "another optimizer":
                 optimizer = torch.optim.SGD(model.parameters(), lr=1)
             for step in range(8):
-                loss(model, given(comm.rank, step)).backward()
+                loss(model, gradient_for(comm.rank, step)).backward()
                 if optimizer is None:
                     for parameter in model:
                         parameter.data -= parameter.grad
@@ -150,34 +152,34 @@ def test_gradients_may_be_used_by_others_than_the_given_optimizer(who):
         assert torch.equal(other, expected)
 
 
-def test_a_line_search_needs_whole_gradients():
+def test_lbfgs_rejects_compressed_gradients():
     model = nn.Linear(2, 1)
     optimizer = torch.optim.LBFGS(model.parameters())
     with pytest.raises(RankError, match=r'LBFGS compares.*"topk".*take Dense\(\)'):
         run_threads(2, lambda comm: attach(model, optimizer, exchange(), comm))
 
 
-def test_what_is_held_back_is_not_copied():
-    """Two vectors take turns; a third comes in where several passes make an update."""
+def test_the_residual_is_not_copied():
+    """Two buffers alternate; gradient accumulation needs a third."""
 
     def rank_program(comm):
         model = nn.ParameterList([torch.zeros(SHAPES[0])])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        found = []
+        buffer_ids = []
         with attach(model, optimizer, exchange(), comm) as sync:
             (shard,) = sync._model.exchange._shards.mine
             for passes in (1, 1, 1, 1, 3, 1, 2, 1):
                 for step in range(passes):
-                    (model[0] * given(comm.rank, step)[0]).sum().backward()
+                    (model[0] * gradient_for(comm.rank, step)[0]).sum().backward()
                 optimizer.step()
                 optimizer.zero_grad()
-                found.append(id(shard.feedback.residual_N))
-        return len(set(found[:4])), len(set(found))
+                buffer_ids.append(id(shard.feedback.residual_N))
+        return len(set(buffer_ids[:4])), len(set(buffer_ids))
 
     assert run_threads(2, rank_program, node_of=[0, 1]) == [(2, 3)] * 2
 
 
-def test_a_layer_that_is_unfrozen_leaves_what_waits_on_uneven_nodes():
+def test_unfreezing_a_layer_keeps_the_residual_on_uneven_nodes():
     """One rank of three has no part in what its node exchanges."""
 
     def rank_program(comm):
@@ -187,17 +189,17 @@ def test_a_layer_that_is_unfrozen_leaves_what_waits_on_uneven_nodes():
         with attach(model, optimizer, exchange(), comm) as sync:
             for step in range(20):
                 model[1].requires_grad_(step > 1)
-                gradients = [g * float(step < 2) for g in given(comm.rank, 0)]
+                gradients = [g * float(step < 2) for g in gradient_for(comm.rank, 0)]
                 loss(model, gradients).backward()
                 sync.step()
         return model[0].detach()
 
-    expected = -2 / 3 * torch.stack([given(rank, 0)[0] for rank in range(3)]).sum(0)
+    expected = -2 / 3 * torch.stack([gradient_for(rank, 0)[0] for rank in range(3)]).sum(0)
     for moved in run_threads(3, rank_program, node_of=[0, 1, 1]):
         torch.testing.assert_close(moved, expected, rtol=1e-4, atol=1e-4)
 
 
-def test_buckets_are_sent_while_the_pass_computes(monkeypatch):
+def test_communication_overlaps_with_the_backward_pass(monkeypatch):
     events: list[object] = []
     start = BucketPipeline.start
 

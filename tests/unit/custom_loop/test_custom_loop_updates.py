@@ -1,4 +1,4 @@
-"""Updates that a loop makes in ways of its own: assigned gradients, several optimizers."""
+"""Unusual updates in a custom training loop: assigned gradients, several optimizers."""
 
 from __future__ import annotations
 
@@ -29,26 +29,26 @@ def test_assigned_gradients_have_the_weight_of_their_samples():
     assert run_threads(2, rank_program) == [pytest.approx(3.0)] * 2
 
 
-def test_gradients_that_nobody_clears_do_not_count_in_the_next_update():
-    """Where only the head is trained, and the body was not frozen."""
+def test_uncleared_gradients_do_not_affect_the_next_update():
+    """Only the head is trained, and the body is not frozen."""
 
     def rank_program(comm):
         model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False)).double()
-        optimizer, found = torch.optim.SGD(model[1].parameters(), lr=0.0), []
+        optimizer, results = torch.optim.SGD(model[1].parameters(), lr=0.0), []
         nn.init.ones_(model[0].weight)
         with attach(model, optimizer, comm=comm) as sync:
             for _ in range(3):
                 optimizer.zero_grad()
                 sync.backward(model(torch.ones(2, 1).double()).mean(), samples=2)
-                found.append(model[1].weight.grad.item())
+                results.append(model[1].weight.grad.item())
                 optimizer.step()
-        return found
+        return results
 
     assert run_threads(2, rank_program) == [[pytest.approx(1.0)] * 3] * 2
 
 
 def test_two_optimizers_of_one_attached_model():
-    """As where one takes only matrices."""
+    """One optimizer takes only the matrices, like Muon."""
     inputs = torch.randn(8, 3, generator=torch.Generator().manual_seed(1)).double()
 
     def rank_program(comm):
@@ -67,16 +67,16 @@ def test_two_optimizers_of_one_attached_model():
         return torch.cat([p.detach().flatten() for p in model.parameters()])
 
     (alone,) = run_threads(1, rank_program)
-    for found in run_threads(3, rank_program):
-        torch.testing.assert_close(found, alone, rtol=1e-12, atol=1e-14)
+    for results in run_threads(3, rank_program):
+        torch.testing.assert_close(results, alone, rtol=1e-12, atol=1e-14)
 
 
 def test_an_optimizer_that_steps_inside_the_backward_pass_is_refused():
     def rank_program(comm):
         model = nn.Linear(3, 1)
-        own = {p: torch.optim.SGD([p], lr=0.1) for p in model.parameters()}
-        for parameter in own:
-            parameter.register_post_accumulate_grad_hook(lambda p: own[p].step())
+        optimizers = {p: torch.optim.SGD([p], lr=0.1) for p in model.parameters()}
+        for parameter in optimizers:
+            parameter.register_post_accumulate_grad_hook(lambda p: optimizers[p].step())
         with attach(model, comm=comm):
             model(torch.ones(2, 3)).mean().backward()
 
@@ -96,14 +96,14 @@ def test_an_optimizer_that_steps_inside_the_backward_pass_is_refused():
     ],
     ids=lambda value: getattr(value, "kind", ""),
 )
-def test_a_layer_is_left_alone_in_steps_that_bring_it_no_gradient(exchange, moves):
+def test_a_layer_without_a_gradient_is_not_updated(exchange, moves):
     """The loss reaches it in the fourth alone, on one rank."""
 
     def rank_program(comm):
         torch.manual_seed(0)
         model = nn.ModuleDict({"body": nn.Linear(8, 8), "spare": nn.Linear(8, 8, bias=False)})
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=0.1)
-        found = []
+        results = []
         with attach(model, optimizer, exchange, comm):
             for step in range(8):
                 before = model["spare"].weight.detach().clone()
@@ -114,8 +114,8 @@ def test_a_layer_is_left_alone_in_steps_that_bring_it_no_gradient(exchange, move
                 out.square().mean().backward()
                 optimizer.step()
                 if not torch.equal(before, model["spare"].weight):
-                    found.append(step)
-        return found
+                    results.append(step)
+        return results
 
     assert run_threads(2, rank_program, node_of=[0, 1]) == [moves, moves]
 
@@ -123,8 +123,8 @@ def test_a_layer_is_left_alone_in_steps_that_bring_it_no_gradient(exchange, move
 @pytest.mark.parametrize(
     "exchange", [Dense(), Delayed(), Quantise(), PowerSgd()], ids=lambda exchange: exchange.kind
 )
-def test_a_default_device_of_the_script_is_for_its_own_tensors(exchange):
-    """As after torch.set_default_device("cuda"); "meta" has no values, and fails where one is."""
+def test_the_default_device_does_not_affect_internal_tensors(exchange):
+    """ "meta" stands in for torch.set_default_device("cuda"): using its values would fail."""
 
     def rank_program(comm):
         model = nn.ModuleList([nn.Linear(8, 8), nn.BatchNorm1d(8)])
@@ -143,11 +143,13 @@ def test_a_default_device_of_the_script_is_for_its_own_tensors(exchange):
     run_threads(2, rank_program, node_of=[0, 1])
 
 
-def test_outputs_made_of_each_other_are_weighted_once():
+def test_dependent_model_outputs_are_weighted_once():
     """A model of fully_shard that returns its loss and the logits; its hooks alone."""
     sharded = ShardedModel.__new__(ShardedModel)
-    sharded.open, sharded._divides, sharded._on_gradient = True, False, lambda gradient: 0.5
-    sharded._passes = SimpleNamespace(unfinished=True, accumulating=False, pending=0.5)
+    sharded.open, sharded._divides = True, False
+    sharded._passes = SimpleNamespace(
+        unfinished=True, accumulating=False, pending=0.5, on_gradient=lambda gradient: 0.5
+    )
 
     class Model(nn.Linear):
         def forward(self, x):

@@ -59,22 +59,22 @@ def set_epoch(loader, epoch):
 
 def job(out, loop, make=distributed, stop_at=None):
     """Run one job, and return what its loop gave to `train`."""
-    seen = []
+    trained = []
 
     def rank_program(comm):
         torch.manual_seed(0)
-        model, loader, held = nn.Linear(1, 1), make(comm), {"step": 0}
+        model, loader, counters = nn.Linear(1, 1), make(comm), {"step": 0}
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
-        def train(batch, *more):
-            seen.append((batch.tolist(), *more))
-            if len(seen) == stop_at:
+        def train(batch, *extra):
+            trained.append((batch.tolist(), *extra))
+            if len(trained) == stop_at:
                 track._script.tracking._keeper.stop._stop_file_seen = True
 
         with hpctrain.track(
-            model, optimizer, loader=loader, held=held, out=out, comm=comm
+            model, optimizer, loader=loader, held=counters, out=out, comm=comm
         ) as track:
-            track.held = held
+            track.held = counters
             loop(track, loader, train)
 
     if stop_at is None:
@@ -83,7 +83,7 @@ def job(out, loop, make=distributed, stop_at=None):
         with pytest.raises(RankError) as caught:
             run_threads(1, rank_program)
         assert isinstance(caught.value.__cause__, SystemExit)
-    return seen
+    return trained
 
 
 def warnings_of(out):
@@ -118,7 +118,7 @@ def restarted_by_step(track, loader, train):
     restarted(track, loader, train, by_step=True)
 
 
-def restarted_with_own_count(track, loader, train):
+def restarted_with_saved_count(track, loader, train):
     def steps():
         while track.held["step"] < 16:
             yield track.held["step"]
@@ -151,7 +151,7 @@ def epochs(track, loader, train):
         (generator, shared),
         (restarted, distributed),
         (restarted_by_step, distributed),
-        (restarted_with_own_count, distributed),
+        (restarted_with_saved_count, distributed),
         (enumerated, distributed),
         (enumerated, shared),
         (enumerated, prepared),
@@ -176,7 +176,7 @@ def test_another_batch_size_continues_at_the_same_sample(tmp_path, shares):
     assert "the batch size was 2 and is 4" in warnings_of(tmp_path)
 
 
-def test_another_data_set_is_named(tmp_path):
+def test_a_changed_data_set_causes_a_warning(tmp_path):
     job(tmp_path, epochs, lambda _: DataLoader(DATA, 4), stop_at=1)
     job(tmp_path, epochs, lambda _: DataLoader(DATA[:11], 4))
     assert "changed: loader has changed" in warnings_of(tmp_path)
@@ -184,7 +184,7 @@ def test_another_data_set_is_named(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["given", "shared", "stream"])
-def test_an_order_that_is_not_repeated_is_named(tmp_path, kind):
+def test_a_changed_sample_order_causes_a_warning(tmp_path, kind):
     def ordered(order):
         class Hidden(IterableDataset):
             def __iter__(self):
@@ -199,7 +199,7 @@ def test_an_order_that_is_not_repeated_is_named(tmp_path, kind):
     assert ("begins with another batch" if kind == "stream" else values) in warnings_of(tmp_path)
 
 
-def test_a_wrong_epoch_is_named(tmp_path):
+def test_a_wrong_sampler_epoch_causes_a_warning(tmp_path):
     def loop(track, loader, train):
         for epoch, _ in enumerate(track.epochs(2)):
             set_epoch(loader, epoch)
@@ -235,7 +235,7 @@ REMEDY = "Write enumerate(loader, loader.first_batch)"
         ("for _, x in zip(track.steps(2), loader): train(x)", None),
     ],
 )
-def test_the_first_job_names_a_count_that_would_begin_again(tmp_path, source, expected):
+def test_the_first_job_warns_of_a_counter_that_would_restart(tmp_path, source, expected):
     def loop(track, loader, train):
         script = tmp_path / "train.py"
         script.write_text(source)
@@ -244,5 +244,5 @@ def test_the_first_job_names_a_count_that_would_begin_again(tmp_path, source, ex
         exec(compile(source, script, "exec"), names)  # noqa: S102
 
     job(tmp_path / "run", loop)
-    found = warnings_of(tmp_path / "run")
-    assert expected in found if expected else not found
+    warnings = warnings_of(tmp_path / "run")
+    assert expected in warnings if expected else not warnings

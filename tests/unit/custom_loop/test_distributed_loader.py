@@ -33,7 +33,7 @@ N = 23
 
 
 class Noisy(Dataset):
-    """Each item is its number and what three generators say."""
+    """Each item is its number and a random number from each of three RNGs."""
 
     def __len__(self):
         return N
@@ -47,15 +47,17 @@ def make(kind: str, workers: int = 0) -> DataLoader:
     if kind == "shuffled":
         return DataLoader(Noisy(), batch_size=5, shuffle=True, num_workers=workers)
     if kind == "own generator":
-        mine = torch.Generator().manual_seed(3)
-        return DataLoader(Noisy(), batch_size=5, shuffle=True, generator=mine, drop_last=True)
+        local = torch.Generator().manual_seed(3)
+        return DataLoader(Noisy(), batch_size=5, shuffle=True, generator=local, drop_last=True)
     if kind == "weighted":
         sampler = WeightedRandomSampler(torch.arange(1.0, N + 1), 17)
         return DataLoader(Noisy(), batch_size=4, sampler=sampler)
     return DataLoader(Noisy(), batch_sampler=[[3, 1, 4], [1, 5], [9, 2, 6, 5], [3]])
 
 
-def seen(size: int, kind: str, passes: int = 2, workers: int = 0, **options) -> list[list[list]]:
+def global_batches(
+    size: int, kind: str, passes: int = 2, workers: int = 0, **options
+) -> list[list[list]]:
     """By batch: the rows of all ranks, in rank order, with repetitions."""
 
     def rank_program(comm):
@@ -73,30 +75,33 @@ def seen(size: int, kind: str, passes: int = 2, workers: int = 0, **options) -> 
 
 
 @pytest.mark.parametrize("kind", ["shuffled", "own generator", "weighted", "given"])
-def test_any_number_of_ranks_sees_the_same(kind):
-    alone = seen(1, kind)
+def test_batches_are_the_same_at_any_world_size(kind):
+    alone = global_batches(1, kind)
     for size in (2, 3):
-        for mine, expected in zip(seen(size, kind), alone, strict=True):
+        for local, expected in zip(global_batches(size, kind), alone, strict=True):
             # A rank without samples repeats one that does not count.
-            assert {tuple(row) for row in mine} == {tuple(row) for row in expected}
-            assert [r for i, r in enumerate(mine) if r not in mine[:i]] == expected
+            assert {tuple(row) for row in local} == {tuple(row) for row in expected}
+            assert [r for i, r in enumerate(local) if r not in local[:i]] == expected
     numbers = [[row[0] for row in batch] for batch in alone]
     assert numbers[: len(numbers) // 2] != numbers[len(numbers) // 2 :] or kind == "given"
     assert len({row[1] for batch in alone for row in batch}) == sum(map(len, alone))
 
 
 def test_worker_processes_change_nothing():
-    assert seen(1, "shuffled", workers=2) == seen(1, "shuffled")
+    assert global_batches(1, "shuffled", workers=2) == global_batches(1, "shuffled")
 
 
-def test_batches_of_each_rank_make_larger_ones():
-    alone, together = seen(1, "shuffled", 1), seen(2, "shuffled", 1, per_rank=True)
+def test_per_rank_batches_combine_into_global_batches():
+    alone, together = (
+        global_batches(1, "shuffled", 1),
+        global_batches(2, "shuffled", 1, per_rank=True),
+    )
     assert [len(batch) for batch in together] == [10, 10, 3]
     assert [row for batch in together for row in batch] == [row for batch in alone for row in batch]
 
 
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 3)])
-def test_batches_of_each_rank_go_on_with_other_ranks(before, after):
+def test_per_rank_batches_resume_at_another_world_size(before, after):
     def rank_program(comm, state=None):
         loader = share(DataLoader(TensorDataset(torch.arange(48)), 2), comm=comm, per_rank=True)
         if state:
@@ -113,7 +118,7 @@ def test_batches_of_each_rank_go_on_with_other_ranks(before, after):
     assert sorted(row for rows, _ in first + rest for row in rows) == list(range(48))
 
 
-def test_a_pass_goes_on_where_it_was_left():
+def test_an_epoch_resumes_at_the_saved_batch():
     def rank_program(comm, kind, left):
         torch.manual_seed(1)
         loader, rows = share(make(kind), comm=comm), []
@@ -128,10 +133,10 @@ def test_a_pass_goes_on_where_it_was_left():
 
     for kind in ("shuffled", "own generator"):
         for left in (3, 7):
-            whole = run_threads(2, lambda comm, k=kind: rank_program(comm, k, None))
+            expected = run_threads(2, lambda comm, k=kind: rank_program(comm, k, None))
             parts = run_threads(2, lambda comm, k=kind, n=left: rank_program(comm, k, n))
-            for one, other in zip(whole, parts, strict=True):
-                assert other[: len(one)] == one
+            for item, other in zip(expected, parts, strict=True):
+                assert other[: len(item)] == item
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
@@ -157,16 +162,16 @@ def test_a_small_last_batch_has_its_true_weight(size):
                 counted += len(x)
         return model.weight.detach().numpy().copy(), counted
 
-    alone, whole = loop()
-    found = run_threads(size, loop)
-    assert sum(counted for _, counted in found) == whole == 13
-    for weight, _ in found:
+    alone, expected = loop()
+    result = run_threads(size, loop)
+    assert sum(counted for _, counted in result) == expected == 13
+    for weight, _ in result:
         np.testing.assert_allclose(weight, alone, rtol=1e-12)
 
 
 @pytest.mark.parametrize("kind", ["shuffled", "own generator"])
 def test_an_evaluation_inside_a_pass_changes_nothing(kind):
-    """Also where some ranks have fewer batches in it, and between batches all ranks meet."""
+    """Also where some ranks have fewer batches in it, and all ranks synchronize between batches."""
 
     def rank_program(comm, evaluates):
         torch.manual_seed(2)
@@ -181,13 +186,13 @@ def test_an_evaluation_inside_a_pass_changes_nothing(kind):
         return rows, loader.state_dict()["batches"], counted
 
     plain = run_threads(4, lambda comm: rank_program(comm, False))
-    found = run_threads(4, lambda comm: rank_program(comm, True))
-    assert [rank[:2] for rank in found] == [rank[:2] for rank in plain]
-    passes = -(-len(found[0][0]) // 3)
-    assert sum(rank[2] for rank in found) == passes * (N if kind == "shuffled" else 20)
+    result = run_threads(4, lambda comm: rank_program(comm, True))
+    assert [rank[:2] for rank in result] == [rank[:2] for rank in plain]
+    passes = -(-len(result[0][0]) // 3)
+    assert sum(rank[2] for rank in result) == passes * (N if kind == "shuffled" else 20)
 
 
-def test_a_sample_that_keeps_a_rank_in_step_has_no_weight():
+def test_a_padding_sample_has_no_weight():
     inputs = torch.arange(5.0, dtype=torch.float64)[:, None]
 
     def rank_program(comm):
@@ -195,19 +200,19 @@ def test_a_sample_that_keeps_a_rank_in_step_has_no_weight():
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         loader = share(DataLoader(TensorDataset(inputs), batch_size=4), comm=comm)
         with attach(model, optimizer, comm=comm) as sync:
-            found = []
+            result = []
             for (x,) in loader:
                 optimizer.zero_grad()
                 sync.backward(model(x).mean(), samples=len(x))
-                found.append(model.weight.grad.item())
-            return found
+                result.append(model.weight.grad.item())
+            return result
 
     assert run_threads(3, rank_program) == [[1.5, 4.0]] * 3
 
 
 @pytest.mark.parametrize("samples", [8, 2])
 @pytest.mark.parametrize("weighted", [False, True])
-def test_unequal_parts_are_normalised_as_one_batch(samples, weighted):
+def test_sync_batchnorm_over_unequal_shares_matches_one_batch(samples, weighted):
     inputs = torch.randn(samples, 3, generator=torch.Generator().manual_seed(1)).double()
 
     def rank_program(comm):
@@ -219,12 +224,12 @@ def test_unequal_parts_are_normalised_as_one_batch(samples, weighted):
             sync.backward(loss, samples=len(x)) if weighted else loss.backward()
         assert type(copy.deepcopy(model)[1]) is nn.BatchNorm1d
         torch.save(model, io.BytesIO())
-        found = torch.cat([p.grad.flatten() for p in model.parameters()])
-        return torch.cat([found, model[1].running_mean, model[1].running_var])
+        result = torch.cat([p.grad.flatten() for p in model.parameters()])
+        return torch.cat([result, model[1].running_mean, model[1].running_var])
 
     (alone,) = run_threads(1, rank_program)
-    for found in run_threads(3, rank_program):
-        torch.testing.assert_close(found, alone, rtol=1e-9, atol=1e-12)
+    for result in run_threads(3, rank_program):
+        torch.testing.assert_close(result, alone, rtol=1e-9, atol=1e-12)
 
 
 class Stream(IterableDataset):
@@ -253,7 +258,7 @@ def split_by_chance() -> Dataset:
         (lambda: [1, 2], "a torch DataLoader; got a list"),
     ],
 )
-def test_what_cannot_be_divided_is_refused(make_loader, message):
+def test_loaders_that_cannot_be_split_are_rejected(make_loader, message):
     def rank_program(comm):
         with pytest.raises(UsageError, match=message):
             share(make_loader(), comm=comm)
@@ -272,7 +277,7 @@ class Moved(DataLoader):
         return (x / 10 for x in super()._get_iterator())
 
 
-class Ahead(DataLoader):
+class Prefetching(DataLoader):
     """Fetches the next batch while the loop works on one, and is its own iterator."""
 
     def __iter__(self):
@@ -281,10 +286,10 @@ class Ahead(DataLoader):
         return self
 
     def __next__(self):
-        found, self.following = self.following, next(self.batches, None)
-        if found is None:
+        result, self.following = self.following, next(self.batches, None)
+        if result is None:
             raise StopIteration
-        return found / 10
+        return result / 10
 
 
 class InThread(DataLoader):
@@ -301,21 +306,21 @@ class InThread(DataLoader):
 
 
 @pytest.mark.parametrize(
-    ("kind", "workers"), [(Scaled, 0), (Scaled, 1), (Moved, 0), (Ahead, 0), (InThread, 1)]
+    ("kind", "workers"), [(Scaled, 0), (Scaled, 1), (Moved, 0), (Prefetching, 0), (InThread, 1)]
 )
-def test_what_a_class_makes_of_its_batches_stays(kind, workers):
+def test_a_subclass_keeps_its_batch_transformations(kind, workers):
     def rank_program(comm):
         torch.manual_seed(0)
         loader = share(kind(torch.arange(N), 5, shuffle=True, num_workers=workers), comm=comm)
         rows = [x.tolist() for _ in range(2) for x in loader]
         with torch.no_grad():
-            return rows, sorted(one for x in loader for one in x.tolist())
+            return rows, sorted(item for x in loader for item in x.tolist())
 
     (alone, _), *_ = run_threads(1, rank_program)
-    assert sorted(one for x in alone[:5] for one in x) == (torch.arange(N) / 10).tolist()
-    found = run_threads(2, rank_program)
-    assert [one + other for one, other in zip(found[0][0], found[1][0], strict=True)] == alone
-    assert sorted(found[0][1] + found[1][1]) == (torch.arange(N) / 10).tolist()
+    assert sorted(item for x in alone[:5] for item in x) == (torch.arange(N) / 10).tolist()
+    result = run_threads(2, rank_program)
+    assert [item + other for item, other in zip(result[0][0], result[1][0], strict=True)] == alone
+    assert sorted(result[0][1] + result[1][1]) == (torch.arange(N) / 10).tolist()
 
 
 class Endless(DataLoader):
@@ -324,16 +329,16 @@ class Endless(DataLoader):
             yield from super().__iter__()
 
 
-class Choosy(DataLoader):
+class Filtering(DataLoader):
     def __iter__(self):
         return (x for number, x in enumerate(super().__iter__()) if number % 2)
 
 
 @pytest.mark.parametrize(
     ("kind", "message"),
-    [(Endless, "more or fewer batches"), (Choosy, "more or fewer"), (InThread, "num_workers=1")],
+    [(Endless, "more or fewer batches"), (Filtering, "more or fewer"), (InThread, "num_workers=1")],
 )
-def test_classes_whose_batches_cannot_be_told_apart_are_refused(kind, message):
+def test_subclasses_with_unmatchable_batches_are_rejected(kind, message):
     def rank_program(comm):
         with pytest.raises(UsageError, match=f"{kind.__name__}.*{message}"):
             list(share(kind(torch.arange(N), 5), comm=comm))
@@ -341,12 +346,12 @@ def test_classes_whose_batches_cannot_be_told_apart_are_refused(kind, message):
     run_threads(2, rank_program)
 
 
-@pytest.mark.skipif(hasattr(util, "_get_base_temp_dir"), reason="this Python looks for room itself")
-def test_worker_processes_without_room_for_their_sockets_are_refused(tmp_path, monkeypatch):
-    """PyTorch's own loader stands still for ever."""
+@pytest.mark.skipif(hasattr(util, "_get_base_temp_dir"), reason="Python picks a short path itself")
+def test_workers_are_rejected_if_tmpdir_is_too_long_for_sockets(tmp_path, monkeypatch):
+    """PyTorch's own loader would hang forever."""
     loader = DataLoader(Noisy(), 5, num_workers=1)
     (folder := tmp_path / ("x" * 75)).mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
-    with pytest.raises(RankError, match=r"TMPDIR has \d+ letters.* at most 75: export TMPDIR="):
+    with pytest.raises(RankError, match=r"TMPDIR has \d+ characters.* at most 75: export TMPDIR="):
         run_threads(1, lambda comm: share(loader, comm=comm))
     run_threads(1, lambda comm: share(DataLoader(Noisy(), 5), comm=comm))

@@ -23,14 +23,14 @@ def products(model: nn.Module, direction: float = 1.0) -> Tensor:
     """The Hessian times a vector of equal numbers."""
     parameters = list(model.parameters())
     along = [torch.full_like(p, direction) for p in parameters]
-    found = torch.autograd.grad([p.grad for p in parameters], parameters, along)
-    return torch.cat([part.flatten() for part in found])
+    result = torch.autograd.grad([p.grad for p in parameters], parameters, along)
+    return torch.cat([part.flatten() for part in result])
 
 
 @given(st.integers(1, 3), st.integers(1, 6), st.integers(1, 6), st.sampled_from(["mean", "sum"]))
 @settings(max_examples=15, deadline=None)
-def test_products_with_the_hessian_are_those_of_one_process(size, first, last, loss):
-    """Of two batches with different numbers of samples, also fewer than there are ranks."""
+def test_hessian_vector_products_match_a_single_process(size, first, last, loss):
+    """The two batches differ in size, and may have fewer samples than there are ranks."""
     inputs = torch.randn(first + last, 3, generator=torch.Generator().manual_seed(0)).double()
 
     def rank_program(comm):
@@ -46,8 +46,8 @@ def test_products_with_the_hessian_are_those_of_one_process(size, first, last, l
             return products(model)
 
     (alone,) = run_threads(1, rank_program)
-    for found in run_threads(size, rank_program):
-        torch.testing.assert_close(found, alone, rtol=1e-11, atol=1e-11)
+    for result in run_threads(size, rank_program):
+        torch.testing.assert_close(result, alone, rtol=1e-11, atol=1e-11)
 
 
 def of_one_rank(sync, model, loss):
@@ -57,7 +57,7 @@ def of_one_rank(sync, model, loss):
     sync.mean(1.0)
 
 
-def in_own_directions(sync, model, loss):
+def in_different_directions(sync, model, loss):
     loss().backward(create_graph=True)
     products(model, 1.0 + sync.rank)
 
@@ -71,12 +71,12 @@ def of_two_passes(sync, model, loss):
 @pytest.mark.parametrize(
     ("use", "message"),
     [
-        (of_one_rank, r"rank 0 in a derivative of the gradients, rank 1 in .*all ranks diff"),
-        (in_own_directions, r"v = sync.broadcast\(v\)"),
+        (of_one_rank, r"rank 0 in a derivative of the gradients, rank 1 in .*all must diff"),
+        (in_different_directions, r"v = sync.broadcast\(v\)"),
         (of_two_passes, r"with sync.accumulate\(\)"),
     ],
 )
-def test_what_is_no_derivative_of_the_mean_is_refused(use, message):
+def test_invalid_second_derivatives_are_rejected(use, message):
     def rank_program(comm):
         model = nn.Linear(3, 1)
         with pytest.raises(UsageError, match=message):

@@ -1,4 +1,4 @@
-"""Losses of which N ranks have another gradient than one process are known by their graph."""
+"""Losses whose data-parallel gradient differs from a single process's are detected."""
 
 from threading import get_ident
 
@@ -12,19 +12,19 @@ from hpctrain.custom_loop.grad_sync.loss_checks import remark_on_loss
 N = 6
 
 
-def remark(loss_of):
-    """What is said when the backward pass of a loss reaches its parameters."""
+def warning_for(loss_of):
+    """Return the warning that is produced when the loss's backward pass reaches a parameter."""
     torch.manual_seed(0)
-    model, found = nn.Linear(4, N), []
-    model.weight.register_hook(lambda _: found.append(remark_on_loss(get_ident(), 2)))
+    model, warnings = nn.Linear(4, N), []
+    model.weight.register_hook(lambda _: warnings.append(remark_on_loss(get_ident(), 2)))
     loss_of(model, torch.randn(N, 4)).backward()
-    return found[0]
+    return warnings[0]
 
 
 def contrastive(model, x):
-    one, two = F.normalize(model(x)), F.normalize(model(x + 0.1))
-    scores, own = one @ two.T / 0.1, torch.arange(N)
-    return (F.cross_entropy(scores, own) + F.cross_entropy(scores.T, own)) / 2
+    first, second = F.normalize(model(x)), F.normalize(model(x + 0.1))
+    scores, labels = first @ second.T / 0.1, torch.arange(N)
+    return (F.cross_entropy(scores, labels) + F.cross_entropy(scores.T, labels)) / 2
 
 
 SUMS = {
@@ -41,14 +41,14 @@ AS_THEY_ARE = {
 
 
 @pytest.mark.parametrize("loss_of", SUMS.values(), ids=SUMS)
-def test_a_sum_over_the_batch_is_named(loss_of):
-    assert "1/2 of what one process has" in remark(loss_of)
+def test_a_sum_over_the_batch_causes_a_warning(loss_of):
+    assert "1/2 of what one process has" in warning_for(loss_of)
 
 
-def test_samples_that_are_compared_need_those_of_all_ranks():
-    assert "sync.gather(x)" in remark(contrastive)
+def test_a_contrastive_loss_causes_a_warning():
+    assert "sync.gather(x)" in warning_for(contrastive)
 
 
 @pytest.mark.parametrize("loss_of", AS_THEY_ARE.values(), ids=AS_THEY_ARE)
-def test_of_other_losses_nothing_is_said(loss_of):
-    assert remark(loss_of) is None
+def test_other_losses_cause_no_warning(loss_of):
+    assert warning_for(loss_of) is None

@@ -63,15 +63,15 @@ def test_top_k_does_not_block_either(exchange):
 def test_gpus_give_the_result_of_a_loss_with_no_weight(gpu, wire_dtype, idle):
     exchange = Dense(wire_dtype=wire_dtype, **SMALL)
     expected, _ = train(exchange, "cuda", "zero weight", steps=2)
-    assert all(torch.equal(found, expected) for found in train(exchange, "cuda", idle, steps=2))
+    assert all(torch.equal(results, expected) for results in train(exchange, "cuda", idle, steps=2))
 
 
 def test_deferring_buckets_changes_no_bit(gpu, monkeypatch):
-    found = []
+    results = []
     for patience_s in (60.0, -1.0):
         monkeypatch.setattr(int4_allreduce_gpu, "_PATIENCE_S", patience_s)
-        found.append(train(Dense(wire_dtype="int4", **SMALL), "cuda", "zero weight", steps=2)[0])
-    assert torch.equal(*found)
+        results.append(train(Dense(wire_dtype="int4", **SMALL), "cuda", "zero weight", steps=2)[0])
+    assert torch.equal(*results)
 
 
 def test_nccl_has_connected_everything_before_the_first_step(gpu, monkeypatch):

@@ -1,4 +1,4 @@
-"""`hpctrain.reconcile`: the rules of [[sync]] in a loop of one's own."""
+"""`hpctrain.reconcile`: the rules of [[sync]] in a custom training loop."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def build():
     return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)).double()
 
 
-def take_steps(comm, rule, steps, *, tells=True, warms_up=False):
+def take_steps(comm, rule, steps, *, observes=True, warms_up=False):
     """The parameters after each step, and after the end; ranks see other samples."""
     model = build()
     if comm.rank:
@@ -31,30 +31,32 @@ def take_steps(comm, rule, steps, *, tells=True, warms_up=False):
     if warms_up:
         torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=0.01)
     sync = reconcile(model, optimizer, rule, comm=comm)
-    seen = []
+    history = []
     random = torch.Generator().manual_seed(comm.rank)
     for _ in range(steps):
         optimizer.zero_grad()
         loss = model(torch.randn(6, 4, generator=random, dtype=torch.float64)).square().mean()
         loss.backward()
-        if tells:
+        if observes:
             sync.observe(loss + comm.rank)  # rank 0 leads
         optimizer.step()
-        seen.append(nn.utils.parameters_to_vector(model.parameters()).detach().clone())
+        history.append(nn.utils.parameters_to_vector(model.parameters()).detach().clone())
     with sync.average():
         inside = nn.utils.parameters_to_vector(model.parameters()).detach().clone()
-    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), seen[-1])
+    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), history[-1])
     sync.join()
     end = nn.utils.parameters_to_vector(model.parameters()).detach().clone()
     assert torch.equal(inside, end)
-    return seen, end, model[1].running_mean.clone()
+    return history, end, model[1].running_mean.clone()
 
 
-def test_replicas_part_and_meet():
-    ranks = run_threads(3, lambda comm: take_steps(comm, Average(every=2), 5, tells=False))
-    for step, (first, *others) in enumerate(zip(*(seen for seen, _, _ in ranks), strict=True), 1):
+def test_replicas_diverge_between_synchronization_rounds():
+    ranks = run_threads(3, lambda comm: take_steps(comm, Average(every=2), 5, observes=False))
+    for step, (first, *others) in enumerate(
+        zip(*(history for history, _, _ in ranks), strict=True), 1
+    ):
         assert all(torch.equal(first, other) for other in others) == (step % 2 == 0)
-    mean = torch.stack([seen[-1] for seen, _, _ in ranks]).mean(0)
+    mean = torch.stack([history[-1] for history, _, _ in ranks]).mean(0)
     for _, end, statistics in ranks:
         torch.testing.assert_close(end, mean, rtol=1e-12, atol=1e-14)
         torch.testing.assert_close(statistics, ranks[0][2])
@@ -76,11 +78,11 @@ def steps_of_parts(comm, cuts, turn=1):
     return nn.utils.parameters_to_vector(parameters).detach()
 
 
-def test_several_optimizers_meet_after_the_last_one():
-    whole = run_threads(2, lambda comm: steps_of_parts(comm, [(0, None)]))
+def test_replicas_synchronize_after_the_last_optimizer():
+    expected = run_threads(2, lambda comm: steps_of_parts(comm, [(0, None)]))
     parts = run_threads(2, lambda comm: steps_of_parts(comm, [(0, 1), (1, None)]))
-    for one in (*whole, *parts):
-        assert torch.equal(one, whole[0])
+    for vector in (*expected, *parts):
+        assert torch.equal(vector, expected[0])
     with pytest.raises(RankError) as refused:
         run_threads(2, lambda comm: steps_of_parts(comm, [(0, 1), (1, None)], turn=-1))
     assert "in the order of the list" in str(refused.value.__cause__)
@@ -100,7 +102,7 @@ class Moving(nn.Module):
         return x @ self.weight
 
 
-def test_replicas_meet_whatever_memory_their_parameters_have():
+def test_replicas_synchronize_after_parameter_data_is_reassigned():
     def rank_program(comm):
         model = Moving()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -110,11 +112,11 @@ def test_replicas_meet_whatever_memory_their_parameters_have():
                 optimizer.zero_grad()
                 model(torch.randn(6, 3, generator=random, dtype=torch.float64)).sum().backward()
                 optimizer.step()
-            met = torch.cat([model.weight.detach(), model.seen])
+            synced = torch.cat([model.weight.detach(), model.seen])
             with sync.average():
-                assert torch.equal(met, torch.cat([model.weight.detach(), model.seen]))
+                assert torch.equal(synced, torch.cat([model.weight.detach(), model.seen]))
             model.weight.data = model.weight.data + comm.rank
-        return met, model.weight.detach() - met[:3]
+        return synced, model.weight.detach() - synced[:3]
 
     (first, moved), (second, also) = run_threads(2, rank_program)
     assert torch.equal(first, second)
@@ -124,7 +126,7 @@ def test_replicas_meet_whatever_memory_their_parameters_have():
 
 @pytest.mark.parametrize("make", [torch.optim.SGD, torch.optim.AdamW])
 def test_every_sample_of_a_shared_loader_counts_once(make):
-    """Of the last batch three of four replicas have none, and make no step."""
+    """Three of four replicas have no sample of the last batch, and skip their step."""
 
     def rank_program(comm):
         model = nn.Linear(1, 1, bias=False, dtype=torch.float64)
@@ -141,11 +143,11 @@ def test_every_sample_of_a_shared_loader_counts_once(make):
                 optimizer.zero_grad()
         return model.weight.item(), optimizer.state_dict()["state"].get(0, {}).get("step", 3)
 
-    found = run_threads(4, rank_program)
+    result = run_threads(4, rank_program)
     if make is torch.optim.SGD:
-        assert [weight for weight, _ in found] == [-45 / 4] * 4
+        assert [weight for weight, _ in result] == [-45 / 4] * 4
     else:
-        assert sorted(int(steps) for _, steps in found) == [2, 2, 2, 3]
+        assert sorted(int(steps) for _, steps in result) == [2, 2, 2, 3]
 
 
 @pytest.mark.parametrize("how", ["closure", "backward", "nothing"])
@@ -185,7 +187,7 @@ def test_a_replica_without_samples_makes_no_step_in_any_loop(how):
     assert run_threads(2, rank_program) == [[-3.5, -3.5]] * 2
 
 
-def test_averaged_weights_become_those_of_all_replicas():
+def test_mean_averages_a_module_over_replicas():
     def rank_program(comm):
         averaged = torch.optim.swa_utils.AveragedModel(nn.Linear(1, 1, bias=False))
         nn.init.constant_(averaged.module.weight, 3.0 * comm.rank)
@@ -198,21 +200,21 @@ def test_averaged_weights_become_those_of_all_replicas():
     assert run_threads(2, rank_program) == [1.5, 1.5]
 
 
-def test_replicas_with_unequal_steps_are_named(capfd):
-    """The places that rank 0 hears of; all wait, and the first is at the end."""
+def test_unequal_step_counts_warn_and_then_abort(capfd):
+    """Rank 0 gets these positions: all ranks wait, and the first has finished its loop."""
     ended = []
     (watch,) = run_threads(1, lambda comm: ScriptWatchdog(comm, ended.append))
     ends = RankPosition(4, "sync.join()", -1, 9.0, waits=True, at="")
-    meets = RankPosition(5, "a meeting", -1, 12.0, waits=True, at="")
-    watch.check_step_counts([ends, meets])
-    watch.check_step_counts([replace(ends, idle_s=11.0), replace(meets, waits=False)])
-    watch.check_step_counts([replace(ends, idle_s=11.0, step=5), meets])
+    syncing = RankPosition(5, "a round", -1, 12.0, waits=True, at="")
+    watch.check_step_counts([ends, syncing])
+    watch.check_step_counts([replace(ends, idle_s=11.0), replace(syncing, waits=False)])
+    watch.check_step_counts([replace(ends, idle_s=11.0, step=5), syncing])
     assert not capfd.readouterr().err
-    watch.check_step_counts([replace(ends, idle_s=11.0), meets])
-    watch.check_step_counts([replace(ends, idle_s=13.0), meets])
+    watch.check_step_counts([replace(ends, idle_s=11.0), syncing])
+    watch.check_step_counts([replace(ends, idle_s=13.0), syncing])
     assert capfd.readouterr().err.count("rank 0 4, rank 1 5") == 1
     assert not ended
-    watch.check_step_counts([replace(ends, idle_s=31.0), replace(meets, idle_s=32.0)])
+    watch.check_step_counts([replace(ends, idle_s=31.0), replace(syncing, idle_s=32.0)])
     assert ended == [UsageError.exit_code]
     assert "rank 0 is in sync.join()" in capfd.readouterr().err
 
@@ -229,9 +231,9 @@ def test_the_pull_follows_a_warm_up():
     assert not torch.equal(first[0][0], second[0][0])
 
 
-def test_what_a_loop_does_not_tell_is_asked_for():
+def test_unsupported_rule_options_are_rejected():
     with pytest.raises(RankError, match=r"call sync\.observe\(loss\)"):
-        run_threads(2, lambda comm: take_steps(comm, Leader(every=3), 3, tells=False))
+        run_threads(2, lambda comm: take_steps(comm, Leader(every=3), 3, observes=False))
     model = build()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for rule, word in [
@@ -248,7 +250,7 @@ def test_what_a_loop_does_not_tell_is_asked_for():
         reconcile(model, Average())
 
 
-def test_parameters_that_would_never_meet_are_refused():
+def test_parameters_unfrozen_after_reconcile_are_rejected():
     def rank_program(comm):
         model = build()
         model[0].requires_grad_(False)
@@ -266,7 +268,7 @@ def test_parameters_that_would_never_meet_are_refused():
         reconcile(waves, torch.optim.SGD(waves.parameters(), lr=0.1), Average())
 
 
-def test_an_optimizer_that_takes_the_place_of_the_given_one_is_refused():
+def test_a_replaced_optimizer_is_rejected():
     def rank_program(comm):
         model = nn.Linear(1, 1)
         first, second = (torch.optim.SGD(model.parameters(), lr=0.1) for _ in range(2))
@@ -281,7 +283,7 @@ def test_an_optimizer_that_takes_the_place_of_the_given_one_is_refused():
 
 
 @pytest.mark.parametrize("scales", [True, False])
-def test_a_scaler_that_leaves_out_steps_is_refused(scales):
+def test_an_enabled_grad_scaler_is_rejected(scales):
     def rank_program(comm):
         model = build()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -316,5 +318,5 @@ def test_replicas_are_weighted_by_the_gradient_norm_before_clipping(passes):
         assert not any(p._post_accumulate_grad_hooks for p in model)
         return [p.item() for p in model]
 
-    for found in run_threads(2, rank_program):
-        assert found == pytest.approx([-(0.75 * 0.6 - 0.25 * 0.8), -(0.75 * 0.8 + 0.25 * 0.6)])
+    for result in run_threads(2, rank_program):
+        assert result == pytest.approx([-(0.75 * 0.6 - 0.25 * 0.8), -(0.75 * 0.8 + 0.25 * 0.6)])

@@ -1,4 +1,4 @@
-"""`hpctrain.track` with the script's own loader: the next start goes on with the next sample."""
+"""`hpctrain.track` with the script's own loader: a resumed run continues with the next sample."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def drawn() -> list[float]:
 
 
 class Noisy(Dataset):
-    """Each item is its number and what three generators say."""
+    """Each item is its number and a random number from each of three RNGs."""
 
     def __len__(self):
         return N
@@ -55,8 +55,8 @@ class Stream(IterableDataset):
         self.taken = 0
 
 
-class Telling(Stream):
-    """It has a state, and nobody reads again what was taken."""
+class StatefulStream(Stream):
+    """A stream with a state dict, so that consumed items are not read again."""
 
     def state_dict(self):
         return {"taken": self.taken}
@@ -90,18 +90,18 @@ class Shuffling(Sampler):
         return iter(self.order.copy())
 
 
-class Ahead(DataLoader):
+class Prefetching(DataLoader):
     """Reads the next batch before it gives one."""
 
     def __iter__(self):
         batches = super().__iter__()
         following = next(batches, None)
         while following is not None:
-            found, following = following, next(batches, None)
-            yield found
+            result, following = following, next(batches, None)
+            yield result
 
 
-class Choosy(DataLoader):
+class Filtering(DataLoader):
     """Leaves out some of its batches."""
 
     def __iter__(self):
@@ -127,33 +127,35 @@ def stateful(data, **options):
     return StatefulDataLoader(data, **options)
 
 
-def own_generator():
+def seeded_generator():
     return torch.Generator().manual_seed(3)
 
 
 KINDS = {
     "distributed": lambda **o: DataLoader(Noisy(), sampler=DistributedSampler(Noisy(), 2, 1), **o),
     "shuffled": lambda **o: DataLoader(Noisy(), shuffle=True, **o),
-    "own generator": lambda **o: DataLoader(Noisy(), shuffle=True, generator=own_generator(), **o),
+    "own generator": lambda **o: DataLoader(
+        Noisy(), shuffle=True, generator=seeded_generator(), **o
+    ),
     "batch sampler": lambda batch_size, **o: DataLoader(
         Noisy(), batch_sampler=[[3, 1, 4], [1, 5], [9, 2, 6, 5], [3]], **o
     ),
     "endless": lambda **o: DataLoader(Noisy(), sampler=Endless(), **o),
     "shuffling": lambda **o: DataLoader(Noisy(), sampler=Shuffling(), **o),
-    "ahead": lambda **o: Ahead(Noisy(), shuffle=True, **o),
-    "choosy": lambda **o: Choosy(Noisy(), shuffle=True, **o),
+    "ahead": lambda **o: Prefetching(Noisy(), shuffle=True, **o),
+    "choosy": lambda **o: Filtering(Noisy(), shuffle=True, **o),
     "stream": lambda **o: DataLoader(Stream(), **o),
     "accelerate": lambda **o: prepared(shuffle=True, **o),
     "stateful": lambda **o: stateful(Noisy(), shuffle=True, **o),
     "stateful stream": lambda **o: stateful(Stream(), **o),
-    "telling stream": lambda **o: stateful(Telling(), **o),
+    "stream with state": lambda **o: stateful(StatefulStream(), **o),
 }
 
 NEEDS = {
     "accelerate": "accelerate",
     "stateful": "torchdata.stateful_dataloader",
     "stateful stream": "torchdata.stateful_dataloader",
-    "telling stream": "torchdata.stateful_dataloader",
+    "stream with state": "torchdata.stateful_dataloader",
 }
 
 
@@ -164,8 +166,8 @@ def require(kind):
 
 
 def run(make, out, stop_at=None, tracked=True):
-    """What a loop saw and drew, and its weights."""
-    seen = []
+    """Return a loop's batches and random numbers, and its final weights."""
+    trained = []
 
     def rank_program(comm):
         random.seed(1)
@@ -183,37 +185,37 @@ def run(make, out, stop_at=None, tracked=True):
                 optimizer.zero_grad()
                 model(x).square().mean().backward()
                 optimizer.step()
-                seen.append((epoch, x.tolist(), drawn()))
-                if len(seen) == stop_at:
+                trained.append((epoch, x.tolist(), drawn()))
+                if len(trained) == stop_at:
                     track._script.tracking._keeper.stop._stop_file_seen = True
         if tracked:
             track.join()
         return model.weight.tolist()
 
     if stop_at is None:
-        return seen, run_threads(1, rank_program)
+        return trained, run_threads(1, rank_program)
     with pytest.raises(RankError) as caught:
         run_threads(1, rank_program)
     assert isinstance(caught.value.__cause__, SystemExit)
     assert caught.value.__cause__.code == EXIT_STOPPED
-    return seen, None
+    return trained, None
 
 
-def goes_on(make, folder, stops):
-    whole, weights = run(make, folder / "whole")
+def assert_resumes(make, folder, stops):
+    expected, weights = run(make, folder / "whole")
     for stop_at in stops:
         first, _ = run(make, folder / str(stop_at), stop_at)
-        rest, found = run(make, folder / str(stop_at))
-        assert first + rest == whole
-        assert found == weights
+        rest, result = run(make, folder / str(stop_at))
+        assert first + rest == expected
+        assert result == weights
         assert not read_warnings(folder / str(stop_at))
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_stopped_loop_goes_on_with_the_next_sample(tmp_path, kind):
+def test_a_stopped_loop_resumes_with_the_next_sample(tmp_path, kind):
     require(kind)
-    goes_on(lambda: KINDS[kind](batch_size=4), tmp_path, [2, 7])
+    assert_resumes(lambda: KINDS[kind](batch_size=4), tmp_path, [2, 7])
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")
@@ -227,33 +229,33 @@ def test_a_stopped_loop_goes_on_with_the_next_sample(tmp_path, kind):
         ("stream", False),
         ("accelerate", False),
         ("stateful", True),
-        ("telling stream", False),
+        ("stream with state", False),
     ],
 )
-def test_transforms_in_worker_processes_draw_what_they_would_have(tmp_path, kind, lasting):
+def test_random_transforms_in_workers_resume_exactly(tmp_path, kind, lasting):
     require(kind)
     options = {"batch_size": 4, "num_workers": 2, "persistent_workers": lasting}
-    goes_on(lambda: KINDS[kind](**options), tmp_path, [8])
+    assert_resumes(lambda: KINDS[kind](**options), tmp_path, [8])
 
 
-def test_a_batch_left_out_early_in_the_first_pass_is_not_forgotten(tmp_path):
+def test_a_batch_dropped_early_in_the_first_epoch_is_accounted_for(tmp_path):
     """Near its end workers read as far ahead as if there had been none."""
 
     def make():
         return WithoutTheSecond(Noisy(), batch_size=2, num_workers=1)
 
-    goes_on(make, tmp_path, range(1, -(-N // 2) - 1))
+    assert_resumes(make, tmp_path, range(1, -(-N // 2) - 1))
 
 
 @pytest.mark.parametrize("kind", ["distributed", "shuffled", "own generator"])
-def test_a_loop_sees_and_draws_what_it_does_without_tracking(tmp_path, kind):
+def test_tracking_changes_neither_samples_nor_random_numbers(tmp_path, kind):
     def make():
         return KINDS[kind](batch_size=4)
 
     assert run(make, tmp_path) == run(make, None, tracked=False)
 
 
-def test_samples_that_were_taken_are_not_read_again(tmp_path):
+def test_consumed_samples_are_not_loaded_again(tmp_path):
     read = []
 
     class Noted(Noisy):
@@ -270,9 +272,9 @@ def test_samples_that_were_taken_are_not_read_again(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["shuffled", "endless"])
-def test_a_batch_that_was_only_fetched_comes_again(tmp_path, kind):
-    """As the first one of a pass, before whose step a trainer has fetched the next."""
-    seen = []
+def test_a_prefetched_batch_is_repeated_after_a_resume(tmp_path, kind):
+    """A trainer fetches the second batch of an epoch before it trains on the first."""
+    trained = []
 
     def rank_program(comm, stops):
         torch.manual_seed(3)
@@ -283,17 +285,17 @@ def test_a_batch_that_was_only_fetched_comes_again(tmp_path, kind):
             (tracked,) = track._script.tracking.loaders.values()
             tracked.ahead = 1
             for x in loader:
-                seen.append(x[:, 0].tolist())
+                trained.append(x[:, 0].tolist())
                 track._script.tracking._keeper.stop._stop_file_seen = stops
 
     with pytest.raises(RankError):
         run_threads(1, lambda comm: rank_program(comm, True))
     run_threads(1, lambda comm: rank_program(comm, False))
-    assert seen[0] == seen[1]
-    assert sorted(sum(seen[1:], [])) == sorted([*range(N)] * (len(seen) // BATCHES))
+    assert trained[0] == trained[1]
+    assert sorted(sum(trained[1:], [])) == sorted([*range(N)] * (len(trained) // BATCHES))
 
 
-def test_a_stream_says_that_it_is_read_again(tmp_path, capfd):
+def test_replaying_a_stream_prints_a_notice(tmp_path, capfd):
     def make():
         return DataLoader(Stream(), batch_size=4)
 
@@ -302,12 +304,12 @@ def test_a_stream_says_that_it_is_read_again(tmp_path, capfd):
     assert "loader: reads 3 batches once more" in capfd.readouterr().err
 
 
-def test_what_the_status_says_and_an_evaluation_does_not_count(tmp_path):
+def test_progress_counts_training_batches_but_not_validation(tmp_path):
     def rank_program(comm):
         model = nn.Linear(4, 1).double()
         data = Noisy()
         loader = DataLoader(data, batch_size=4, sampler=DistributedSampler(data, 2, comm.rank))
-        given = type(loader)
+        original = type(loader)
         track = hpctrain.track(
             model,
             torch.optim.SGD(model.parameters(), lr=0.1),
@@ -315,25 +317,25 @@ def test_what_the_status_says_and_an_evaluation_does_not_count(tmp_path):
             out=tmp_path,
             comm=comm,
         )
-        found = []
+        result = []
         for _ in track.epochs(1):
             for number, _ in enumerate(loader, 1):
                 with torch.no_grad():
                     assert sum(map(len, loader)) == N // 2
                 tracking = track._script.tracking
                 assert loader.batch == number
-                found.append((tracking.step, tracking.samples, round(tracking.epoch, 2)))
+                result.append((tracking.step, tracking.samples, round(tracking.epoch, 2)))
         for copied in (copy.copy(loader), pickle.loads(pickle.dumps(loader))):
-            assert type(copied) is given
+            assert type(copied) is original
         track.join()
-        assert type(loader) is given
-        return found
+        assert type(loader) is original
+        return result
 
     assert run_threads(2, rank_program) == [[(1, 8, 0.33), (2, 16, 0.67), (3, 22, 1.0)]] * 2
 
 
-def test_other_ranks_go_on_at_the_same_place_of_the_epoch(tmp_path, capfd):
-    seen = []
+def test_another_world_size_resumes_at_the_same_point_of_the_epoch(tmp_path, capfd):
+    trained = []
 
     def rank_program(comm, stop_at=None):
         data = list(range(240))
@@ -349,7 +351,7 @@ def test_other_ranks_go_on_at_the_same_place_of_the_epoch(tmp_path, capfd):
         for epoch in track.epochs(2):
             loader.sampler.set_epoch(epoch)
             for x in loader:
-                seen.extend((epoch, number) for number in x.tolist())
+                trained.extend((epoch, number) for number in x.tolist())
                 if loader.batch == stop_at and epoch == 1:
                     track._script.tracking._keeper.stop._stop_file_seen = True
         track.join()
@@ -357,13 +359,13 @@ def test_other_ranks_go_on_at_the_same_place_of_the_epoch(tmp_path, capfd):
     with pytest.raises(RankError):
         run_threads(2, lambda comm: rank_program(comm, stop_at=10))
     run_threads(3, rank_program)
-    assert set(seen) == {(epoch, number) for epoch in range(2) for number in range(240)}
-    assert len(seen) - 480 <= 2 * 3 * 4
+    assert set(trained) == {(epoch, number) for epoch in range(2) for number in range(240)}
+    assert len(trained) - 480 <= 2 * 3 * 4
     assert "2 ranks saved it after 10 batches" in capfd.readouterr().err
 
 
 def test_workers_end_with_a_script_whose_loader_did_not_start():
-    """As where memory cannot be pinned: some workers run, and nobody ends them."""
+    """Startup fails, as when memory cannot be pinned, after some workers have started."""
     script = """
 import time
 from multiprocessing import get_context

@@ -1,4 +1,4 @@
-"""All that a script gives to `track` comes back after a stop, as through torch's own state_dict."""
+"""Everything that a script passes to `track` is restored after a stop."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from tests.fake_gpu import GPU, one_gpu
 from tests.resuming import Script, assert_exact, mlp, run
 
 
-def exact(make, folder, ranks=1, **more):
-    run_threads(ranks, lambda comm: assert_exact(make, comm, folder, **more))
+def exact(make, folder, ranks=1, **options):
+    run_threads(ranks, lambda comm: assert_exact(make, comm, folder, **options))
     assert not read_warnings(folder / "stopped")
 
 
@@ -123,12 +123,12 @@ MODELS = {
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_a_model_comes_back_whole(name, tmp_path):
+def test_all_model_state_is_restored(name, tmp_path):
     exact(lambda: Script(MODELS[name]()), tmp_path)
 
 
 LOCAL = threading.local()
-"""What a configured run's model function and its rank tell each other."""
+"""Thread-local values that a rank shares with its configured model function."""
 
 
 def ramped(spec):
@@ -153,8 +153,8 @@ def test_an_export_has_the_plain_names_and_extra_tensors(tmp_path):
     net = mlp().append(checkpoint_wrapper(nn.BatchNorm1d(4))).append(Counting())
     run_threads(1, lambda comm: run(Script(net), comm, tmp_path / "run"))
     export_model(newest(tmp_path / "run"), tmp_path / "model.safetensors")
-    found = load_file(tmp_path / "model.safetensors")
-    assert (found.keys(), found["4._extra_state"]) == (net.state_dict().keys(), 12)
+    exported = load_file(tmp_path / "model.safetensors")
+    assert (exported.keys(), exported["4._extra_state"]) == (net.state_dict().keys(), 12)
 
 
 def test_the_format_is_new_only_where_an_older_reader_would_lose_something(tmp_path):
@@ -164,7 +164,7 @@ def test_the_format_is_new_only_where_an_older_reader_would_lose_something(tmp_p
     assert [json.loads(state.read_text())["format"] for state in states] == [1, 3]
 
 
-def test_extra_state_that_cannot_be_stored_is_named(tmp_path):
+def test_unsupported_extra_state_causes_a_warning(tmp_path):
     class Odd(Ramp):
         def get_extra_state(self):
             return {"calls": self.calls, "odd": object()}
@@ -234,7 +234,7 @@ def test_float32_state_of_a_bfloat16_model(tmp_path):
     exact(Half, tmp_path)
 
 
-def test_what_is_no_optimizer_is_refused(tmp_path):
+def test_a_non_optimizer_is_rejected(tmp_path):
     with pytest.raises(RankError, match="the optimizer is a str. Give track a torch.optim"):
         run_threads(1, lambda comm: run(Script(optimizer="adam"), comm, tmp_path))
 
@@ -267,7 +267,7 @@ def test_generators_dataclasses_and_schedulers_inside_schedulers(tmp_path):
                 return self.then.get_last_lr()
             return [lr * self.shape(self.last_epoch + 1) for lr in self.base_lrs]
 
-    class Own(Script):
+    class WithObjects(Script):
         def __init__(self):
             super().__init__()
             self.given = {
@@ -287,10 +287,10 @@ def test_generators_dataclasses_and_schedulers_inside_schedulers(tmp_path):
             super().batch(inputs * torch.rand((), generator=a) + sum(progress.recent), step)
             schedule.step()
 
-    exact(Own, tmp_path)
+    exact(WithObjects, tmp_path)
 
 
-def test_an_object_that_a_resume_could_not_create_is_named_in_the_first_job(tmp_path):
+def test_the_first_job_warns_of_an_object_that_a_resume_cannot_create(tmp_path):
     class Keeps(Script):
         def begin_epoch(self, epoch):
             self.given["held"]["best"] = mlp()
@@ -323,7 +323,7 @@ def test_the_scaler_inside_accelerates_optimizer(tmp_path):
     exact(Scales, tmp_path)
 
 
-def test_ranks_with_models_of_their_own(tmp_path):
+def test_ranks_with_different_models_resume(tmp_path):
     """Rank 1 has other values, as with experts, and a further layer, as in a pipeline."""
 
     def make(comm):
@@ -388,9 +388,9 @@ def test_a_configured_run_names_the_rank_whose_parameters_differ(tmp_path, capsy
         configured(comm, drifting, 2, tmp_path / "run")
 
     run_threads(3, train)
-    said = capsys.readouterr().err
-    assert "the parameters of rank 1 (" in said
-    assert "differ from those of rank 0 (1.bias)" in said
+    stderr = capsys.readouterr().err
+    assert "the parameters of rank 1 (" in stderr
+    assert "differ from those of rank 0 (1.bias)" in stderr
 
 
 def test_an_error_while_loading_shows_its_cause(tmp_path):
@@ -416,23 +416,23 @@ def test_a_resume_holds_no_second_copy(tmp_path, monkeypatch):
         tensor = real(self, rank, key, entry)
         if key.startswith(("model.", "optimizer.")):
             read.append(torch.multiprocessing.reductions.StorageWeakRef(tensor.untyped_storage()))
-        most.append(sum(not one.expired() for one in read))
+        alive.append(sum(not item.expired() for item in read))
         return tensor
 
-    most, script = [], Script()
+    alive, script = [], Script()
     monkeypatch.setattr(tensor_reader.Files, "_read", noting)
     run_threads(1, lambda comm: run(script, comm, tmp_path))
-    kept = sum(len(state) for state in script.optimizer.state.values())
-    assert kept <= max(most) <= kept + 1
+    n_state = sum(len(state) for state in script.optimizer.state.values())
+    assert n_state <= max(alive) <= n_state + 1
 
 
-def test_tensors_that_an_object_got_on_its_way_return_to_the_gpu(monkeypatch):
+def test_tensors_added_to_an_object_are_restored_on_the_gpu(monkeypatch):
     def program(comm):
         state = Kept("held", Entries({"a": torch.ones(2).to(GPU), "b": torch.ones(2)})).state()
-        stored = {name: Placed(one.tensor.cpu()) for name, one in state.tensors.items()}
-        held = {}
-        Kept("held", Entries(held), gpu=GPU).load_state(State(stored, state.counters))
-        return held["a"].is_cuda, held["b"].is_cuda
+        stored = {name: Placed(item.tensor.cpu()) for name, item in state.tensors.items()}
+        entries = {}
+        Kept("held", Entries(entries), gpu=GPU).load_state(State(stored, state.counters))
+        return entries["a"].is_cuda, entries["b"].is_cuda
 
     with one_gpu(monkeypatch):
         assert run_threads(1, program) == [(True, False)]
@@ -447,7 +447,7 @@ def test_a_snapshot_is_in_host_memory_under_another_default_device():
 
 def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
     """Its own GPU's generator is saved and its own copies are waited for, without set_device."""
-    asked = []
+    devices = []
 
     def program(comm):
         script = Script(mlp().to(GPU))
@@ -457,10 +457,10 @@ def test_a_model_on_another_gpu_than_the_current_one(tmp_path, monkeypatch):
     with one_gpu(monkeypatch):
         real = torch.cuda.get_rng_state
         monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-        monkeypatch.setattr(torch.cuda, "get_rng_state", lambda d: asked.append(d) or real())
-        monkeypatch.setattr(torch.cuda, "synchronize", asked.append)
+        monkeypatch.setattr(torch.cuda, "get_rng_state", lambda d: devices.append(d) or real())
+        monkeypatch.setattr(torch.cuda, "synchronize", devices.append)
         run_threads(1, program)
-    assert set(asked) == {GPU}
+    assert set(devices) == {GPU}
 
 
 def gpu_checksum(tensor):
@@ -475,6 +475,6 @@ def test_a_checksum_notices_order_sign_and_single_entries(of, dtype):
     changed[0][0, 0] += 64
     changed[1][-1, -1] += 64
     others = [-values, values.flip(0), values.roll(1, 1), *changed]
-    assert len({str(of(one)) for one in [values, *others]}) == 6
+    assert len({str(of(item)) for item in [values, *others]}) == 6
     assert of(values) == of(values.t().contiguous().t())
     assert of(values.view(-1)[1:]) == of(values.view(-1)[1:].clone())

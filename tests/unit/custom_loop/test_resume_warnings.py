@@ -1,4 +1,4 @@
-"""What a script forgot, changed or left half accumulated is named, and nothing else is."""
+"""Warnings about untracked objects, changed settings and lost gradients, without false alarms."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from hpctrain.transport.threads import run_threads
 from tests.resuming import Script, assert_exact, mlp, run
 
 
-def once(script, folder, *args, **more):
-    return run_threads(1, lambda comm: run(script, comm, folder, *args, **more))[0]
+def once(script, folder, *args, **options):
+    return run_threads(1, lambda comm: run(script, comm, folder, *args, **options))[0]
 
 
 class Uses(Script):
     """Has a further object, which `act(object, script)` uses after each batch."""
 
-    def __init__(self, make, act, given=False, **more):
-        super().__init__(given=more)
+    def __init__(self, make, act, given=False, **options):
+        super().__init__(given=options)
         self.extra, self.act = make(self), act
         if given:
             self.given["extra"] = self.extra
@@ -45,8 +45,8 @@ def sequence(script):
     return lr_scheduler.SequentialLR(script.optimizer, [first, second], [3])
 
 
-def step(one, script):
-    one.step()
+def step(obj, script):
+    obj.step()
 
 
 OMISSIONS = {
@@ -55,29 +55,29 @@ OMISSIONS = {
     "ReduceLROnPlateau": (
         "scheduler",
         lambda s: lr_scheduler.ReduceLROnPlateau(s.optimizer),
-        lambda one, s: one.step(1.0),
+        lambda obj, s: obj.step(1.0),
     ),
     "a learning rate scheduler": (  # one that steps only at the end of a long epoch
         "scheduler",
         lambda s: lr_scheduler.StepLR(s.optimizer, 1),
-        lambda one, s: None,
+        lambda obj, s: None,
     ),
     "GradScaler": ("scaler", lambda s: torch.amp.GradScaler("cpu"), scaled_step),
     "AveragedModel": (
         "average",
         lambda s: swa_utils.AveragedModel(s.model),
-        lambda one, s: one.update_parameters(s.model),
+        lambda obj, s: obj.update_parameters(s.model),
     ),
     "Adagrad": ("optimizer", lambda s: torch.optim.Adagrad(s.model.parameters()), step),
 }
 
 
 @pytest.mark.parametrize("name", OMISSIONS)
-def test_an_omission_is_named_once_and_only_then(name, tmp_path, capsys):
+def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
     category, make, act = OMISSIONS[name]
     once(Uses(make, act), tmp_path / "forgot", 3)
-    ((found, text),) = read_warnings(tmp_path / "forgot")
-    assert (found, name in text, "track(..., " in text) == (category, True, True)
+    ((reported, text),) = read_warnings(tmp_path / "forgot")
+    assert (reported, name in text, "track(..., " in text) == (category, True, True)
     once(Uses(make, act), tmp_path / "forgot")
     assert capsys.readouterr().err.count("warning:") == 1
     assert "is not saved" in " ".join(status(tmp_path / "forgot").split())
@@ -118,7 +118,7 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("name", HARMLESS)
-def test_no_warning_without_a_loss(name, tmp_path):
+def test_no_warning_if_no_state_is_lost(name, tmp_path):
     make, act = HARMLESS[name]
     once(Uses(make, act or (lambda *_: None)), tmp_path)
     assert not read_warnings(tmp_path)
@@ -138,7 +138,7 @@ def test_an_unknown_category():
         ResumeWarnings(["schedule"], 0)
 
 
-def test_other_settings_in_a_later_job_are_named_with_both_values(tmp_path):
+def test_changed_settings_are_reported_with_both_values(tmp_path):
     def script(lr, length):
         net = mlp()
         optimizer = torch.optim.SGD(net.parameters(), lr=lr)
@@ -163,8 +163,10 @@ class Accumulates(Script):
 
 
 def test_a_stop_waits_for_the_end_of_a_long_accumulation(tmp_path):
-    more = {"stop_at": 3, "batches": 120, "epochs": 2}
-    assert run_threads(1, lambda comm: assert_exact(Accumulates, comm, tmp_path, **more)) == [120]
+    options = {"stop_at": 3, "batches": 120, "epochs": 2}
+    assert run_threads(1, lambda comm: assert_exact(Accumulates, comm, tmp_path, **options)) == [
+        120
+    ]
     assert not read_warnings(tmp_path / "stopped")
 
 
@@ -173,11 +175,13 @@ def near_the_deadline(request):
 
 
 @pytest.mark.parametrize(
-    "ask", [near_the_deadline, lambda r: setattr(r, "_signalled", stop_request.TERM)]
+    "request_stop", [near_the_deadline, lambda r: setattr(r, "_signalled", stop_request.TERM)]
 )
-def test_a_stop_that_cannot_wait_saves_and_says_what_is_lost(ask, tmp_path, monkeypatch):
+def test_an_urgent_stop_checkpoints_and_warns_of_lost_gradients(
+    request_stop, tmp_path, monkeypatch
+):
     monkeypatch.setitem(grad_accumulation.PATIENCE_S, stop_request.TERM, 0.0)
-    assert once(Accumulates(), tmp_path, 3, batches=120, request=ask) <= 5
+    assert once(Accumulates(), tmp_path, 3, batches=120, request=request_stop) <= 5
     ((category, text),) = read_warnings(tmp_path)
     assert (category, "could not wait for the next update" in text) == ("gradients", True)
 
@@ -214,7 +218,7 @@ def test_gradients_that_the_loop_discards_do_not_hold_up_a_stop(tmp_path):
     assert not read_warnings(tmp_path / "stopped")
 
 
-def test_a_loop_that_always_holds_gradients_is_saved_and_told(tmp_path):
+def test_a_loop_with_always_pending_gradients_is_saved_with_a_warning(tmp_path):
     assert once(StepsFirst(), tmp_path, 2, batches=20) <= 13
     ((_, text),) = read_warnings(tmp_path)
     assert "call optimizer.step() after the last backward pass" in text

@@ -100,7 +100,7 @@ def failure(ranks, program):
 
 @pytest.mark.parametrize("entry_point", ["track", "attach", "reconcile"])
 @pytest.mark.parametrize("loop", [by_break, by_return, by_while, with_steps_after_the_loop])
-def test_every_complete_end_saves(loop, entry_point, tmp_path):
+def test_every_successful_ending_writes_a_checkpoint(loop, entry_point, tmp_path):
     def program(comm):
         script = Script(comm, tmp_path, entry_point)
         loop(script)
@@ -113,7 +113,7 @@ def test_every_complete_end_saves(loop, entry_point, tmp_path):
     assert torch.equal(saved_weight(tmp_path), weight), "a complete run stays as it is"
 
 
-def test_the_last_save_needs_no_new_thread(tmp_path, monkeypatch):
+def test_the_final_checkpoint_needs_no_new_thread(tmp_path, monkeypatch):
     """Python 3.12 starts none in an atexit handler."""
 
     def refuse(thread):
@@ -131,7 +131,7 @@ def test_the_last_save_needs_no_new_thread(tmp_path, monkeypatch):
     assert torch.equal(saved_weight(tmp_path), weight)
 
 
-def test_a_rank_that_stops_early_alone_is_named(tmp_path):
+def test_a_rank_that_leaves_its_loop_early_causes_an_error(tmp_path):
     def program(comm):
         script = Script(comm, tmp_path)
         with script.handle:
@@ -155,11 +155,11 @@ def test_a_script_that_makes_a_new_loader_in_each_epoch_stops_between_epochs(tmp
                     script.request_stop()
         return script.model.weight.tolist()
 
-    whole = run_threads(1, lambda comm: program(comm, tmp_path / "whole"))
+    expected = run_threads(1, lambda comm: program(comm, tmp_path / "whole"))
     assert capfd.readouterr().err.count("an epoch has not read the tracked loader") == 1
     assert failure(1, lambda comm: program(comm, tmp_path / "parts", 1)).code == 75
     assert read_status(tmp_path / "parts").step == 2
-    assert run_threads(1, lambda comm: program(comm, tmp_path / "parts")) == whole
+    assert run_threads(1, lambda comm: program(comm, tmp_path / "parts")) == expected
 
 
 def diverge_weight(script):
@@ -176,7 +176,7 @@ def diverge_statistics(script):
 
 @pytest.mark.parametrize("diverge", [diverge_weight, diverge_momentum, diverge_statistics])
 @pytest.mark.parametrize("end", ["stop", "complete"])
-def test_a_diverged_state_is_not_called_good(end, diverge, tmp_path, capfd):
+def test_a_diverged_state_is_not_checkpointed(end, diverge, tmp_path, capfd):
     def program(comm):
         script = Script(comm, tmp_path, model=nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)))
         with script.handle:
@@ -275,5 +275,5 @@ def test_a_forked_process_starts_in_the_directory_of_the_fork(tmp_path):
         "if os.fork(): os.wait()\n"
         "else: os.chdir('/'); print(start_folder(interactive=False))"
     )
-    found = subprocess.check_output([sys.executable, "-c", code, tmp_path], text=True)
-    assert found.strip() == str(tmp_path)
+    stdout = subprocess.check_output([sys.executable, "-c", code, tmp_path], text=True)
+    assert stdout.strip() == str(tmp_path)

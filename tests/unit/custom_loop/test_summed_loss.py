@@ -40,18 +40,18 @@ def trained(samples: int, batch: int, comm=None) -> np.ndarray:
 def test_sums_over_the_batch_train_as_in_one_process(size, samples, batch):
     """Also where the last batch has fewer samples than there are ranks."""
     alone = trained(samples, batch)
-    for found in run_threads(size, lambda comm: trained(samples, batch, comm)):
-        np.testing.assert_allclose(found, alone, rtol=1e-12, atol=1e-12)
+    for result in run_threads(size, lambda comm: trained(samples, batch, comm)):
+        np.testing.assert_allclose(result, alone, rtol=1e-12, atol=1e-12)
 
 
 def vae(out, x):
-    """As that of pytorch/examples."""
+    """The VAE loss of pytorch/examples."""
     apart = functional.binary_cross_entropy(out.sigmoid(), x, reduction="sum")
     return apart - 0.5 * torch.sum(1 + out - out.exp())
 
 
 @pytest.mark.parametrize(
-    ("loss", "is_said"),
+    ("loss", "warns"),
     [
         (vae, True),
         (lambda out, x: (out - x).square().sum(), True),
@@ -62,7 +62,7 @@ def vae(out, x):
         (lambda out, x: torch.stack([row.mean() for row in (out - x).square()]).sum(), False),
     ],
 )
-def test_a_sum_over_the_batch_is_noticed(loss, is_said, capfd):
+def test_a_sum_over_the_batch_is_noticed(loss, warns, capfd):
     def rank_program(comm):
         model = nn.Linear(3, 3)
         with attach(model, comm=comm):
@@ -70,10 +70,10 @@ def test_a_sum_over_the_batch_is_noticed(loss, is_said, capfd):
                 loss(model(torch.ones(2, 3)), torch.full((2, 3), 0.1 * step)).backward()
 
     run_threads(2, rank_program)
-    said = capfd.readouterr().err.count(
+    count = capfd.readouterr().err.count(
         '1/2 of what one process has. hpctrain.attach(..., loss="sum")'
     )
-    assert said == is_said
+    assert count == warns
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_means_and_sums_are_not_mixed(first, then, message):
     run_threads(1, rank_program)
 
 
-def test_what_top_k_sends_is_added_up_too():
+def test_top_k_sums_the_gradients_too():
     def rank_program(comm):
         torch.manual_seed(0)
         model = nn.Linear(3, 3)
@@ -103,5 +103,5 @@ def test_what_top_k_sends_is_added_up_too():
             return model.weight.grad.clone()
 
     (alone,) = run_threads(1, rank_program)
-    for found in run_threads(3, rank_program):
-        torch.testing.assert_close(found, alone)
+    for result in run_threads(3, rank_program):
+        torch.testing.assert_close(result, alone)

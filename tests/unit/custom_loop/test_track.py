@@ -1,4 +1,4 @@
-"""`hpctrain.track` tells how a script is started whose ranks would train alone."""
+"""Launch checks of `hpctrain.track`, and its detection of pending gradients."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from hpctrain.sync.average import Average
         lambda model, optimizer: hpctrain.device(),
     ],
 )
-def test_torchrun_is_not_mpi(begins, monkeypatch):
+def test_torchrun_is_rejected_with_the_mpirun_command(begins, monkeypatch):
     model = nn.Linear(2, 1)
     monkeypatch.setattr(sys, "argv", ["train.py", "--name", "a b"])
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "17")
@@ -37,7 +37,7 @@ def test_torchrun_is_not_mpi(begins, monkeypatch):
         begins(model, torch.optim.SGD(model.parameters(), lr=0.1))
 
 
-def test_ranks_without_a_process_group(monkeypatch):
+def test_ranks_without_a_process_group_are_rejected(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["train.py"])
     with pytest.raises(UsageError, match=r"init_process_group.*attach"):
         track._require_together(SimpleNamespace(size=2))
@@ -45,32 +45,32 @@ def test_ranks_without_a_process_group(monkeypatch):
 
 
 @pytest.mark.parametrize("to_none", [False, True])
-def test_gradients_that_wait_for_an_update(to_none):
+def test_pending_gradients_are_detected(to_none):
     model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    unused = UnusedGradients(optimizer)
-    found = []
+    unused = UnusedGradients(optimizer, model)
+    results = []
     for accumulates in (True, True, False, True):
         model(torch.ones(4, 2)).sum().backward()
         if not accumulates:
             optimizer.step()
-            found.append(unused.exist)
+            results.append(unused.exist)
             optimizer.zero_grad(set_to_none=to_none)
-        found.append(unused.exist)
-    assert found == [True, True, False, False, True]
+        results.append(unused.exist)
+    assert results == [True, True, False, False, True]
 
 
-def test_gradients_that_another_optimizer_uses():
-    """As where a GAN is one module: those of its other half never wait."""
-    one, other = nn.Linear(2, 3), nn.Linear(3, 1)
-    unused = UnusedGradients(optimizer := torch.optim.SGD(one.parameters(), lr=0.1))
-    other(one(torch.ones(4, 2))).sum().backward()
+def test_gradients_of_other_parameters_are_not_pending():
+    """If a GAN is one module, the other half's gradients must not count."""
+    first, other = nn.Linear(2, 3), nn.Linear(3, 1)
+    unused = UnusedGradients(optimizer := torch.optim.SGD(first.parameters(), lr=0.1), first)
+    other(first(torch.ones(4, 2))).sum().backward()
     optimizer.step()
     other(torch.ones(4, 3)).sum().backward()
     assert not unused.exist
 
 
-def test_an_optimizer_of_parameters_that_the_model_no_longer_has():
+def test_an_optimizer_of_replaced_parameters_is_rejected():
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters())
     model.load_state_dict(nn.Linear(2, 1).state_dict(), assign=True)

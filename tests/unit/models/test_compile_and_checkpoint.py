@@ -1,4 +1,4 @@
-"""Layers that are computed twice: which they are, and that nothing tells the difference."""
+"""Per-layer compilation and activation checkpointing, which must not change any result."""
 
 from __future__ import annotations
 
@@ -61,21 +61,22 @@ def test_layers_are_found_at_any_depth(model, expected):
 
 def test_a_model_that_is_a_list_of_operations_is_recomputed():
     model = Chain([nn.Linear(8, 8) for _ in range(12)])
-    kept = []
+    saved = []
     for recompute in (False, True):
         if recompute:
             recompute_layers(model)
-        kept.append(0)
+        saved.append(0)
         with torch.autograd.graph.saved_tensors_hooks(
-            lambda tensor: kept.append(kept.pop() + tensor.numel()) or tensor, lambda tensor: tensor
+            lambda tensor: saved.append(saved.pop() + tensor.numel()) or tensor,
+            lambda tensor: tensor,
         ):
             model(torch.randn(64, 8))
-    assert kept[1] < kept[0] / 3
+    assert saved[1] < saved[0] / 3
 
 
 @pytest.mark.parametrize("momentum", [0.1, None])
 def test_recomputed_layers_leave_the_same_statistics(momentum):
-    found = []
+    result = []
     for recompute in (False, True):
         torch.manual_seed(0)
         layer = nn.Sequential(
@@ -86,21 +87,23 @@ def test_recomputed_layers_leave_the_same_statistics(momentum):
             recompute_layers(model)
         for _ in range(3):
             model(torch.randn(8, 5)).square().sum().backward()
-        found.append([*model.state_dict().values(), *(p.grad for p in model.parameters())])
-    assert all(map(torch.equal, *found))
+        result.append([*model.state_dict().values(), *(p.grad for p in model.parameters())])
+    assert all(map(torch.equal, *result))
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # dynamo looks, and is not to say so
 @pytest.mark.parametrize("make", [Block, lambda: nn.Sequential(Block(), nn.ReLU())])
 def test_layers_are_compiled_for_fixed_shapes(make, monkeypatch):
-    """One code for all that are alike, torch's own containers too; a first look compiles none."""
+    """Equal layers share their code, torch's containers too; an eager pass compiles nothing."""
     variable, compile_it = [], torch.compile
 
     def backend(graph, inputs):
         variable.append(sum(isinstance(size, torch.SymInt) for size in inputs))
         return graph.forward
 
-    monkeypatch.setattr(torch, "compile", lambda it, **how: compile_it(it, backend=backend, **how))
+    monkeypatch.setattr(
+        torch, "compile", lambda item, **how: compile_it(item, backend=backend, **how)
+    )
     model = nn.Sequential(*(make() for _ in range(12)))
     compile_layers(model, fixed_shapes=True)
     with uncompiled():

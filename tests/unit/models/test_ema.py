@@ -1,4 +1,4 @@
-"""`train.average`: as its formula says, resumed and left behind."""
+"""`train.average`: the EMA's formula, its resume and its export."""
 
 from __future__ import annotations
 
@@ -16,28 +16,28 @@ from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 
 
-def test_it_follows_its_formula():
+def test_the_average_follows_its_formula():
     flat = FlatModel(torch.nn.Linear(3, 4).double())
-    mine = AveragedWeights(flat, 0.25)
+    reference = AveragedWeights(flat, 0.25)
     expected = flat.params_P.clone()
     for step in range(1, 6):
         flat.params_P.add_(torch.randn(flat.n_params, dtype=torch.float64))
-        mine.update()
+        reference.update()
         decay = min(0.25, (1 + step) / (10 + step))
         expected = decay * expected + (1 - decay) * flat.params_P
-    own = flat.params_P.clone()
-    with mine.in_place():
+    weights = flat.params_P.clone()
+    with reference.in_place():
         assert torch.allclose(flat.params_P, expected)
-    assert torch.equal(flat.params_P, own)
+    assert torch.equal(flat.params_P, weights)
 
 
-def train(folder, ranks, steps, resume="never", **more):
+def train(folder, ranks, steps, resume="never", **options):
     tree = {
         "data": {"kind": "digits"}, "model": {"kind": "mlp", "widths": [16]}, "lr": {"base": 0.3},
         "batch": {"batch_global": 64},
         "train": {"steps": steps, "dtype": "float64", "average": 0.9},
         "evaluate": {"every_epochs": 0}, "record": {"progress": "none"},
-    } | more  # fmt: skip
+    } | options  # fmt: skip
     loaded = from_mapping(tree)
     return run_threads(
         ranks,
@@ -46,18 +46,20 @@ def train(folder, ranks, steps, resume="never", **more):
     )[0]
 
 
-def test_a_resumed_run_goes_on_with_it_and_leaves_it(tmp_path):
-    whole = train(tmp_path / "whole", 2, 20)
+def test_the_average_is_resumed_and_exported(tmp_path):
+    uninterrupted = train(tmp_path / "whole", 2, 20)
     train(tmp_path / "parts", 2, 8)
     parts = train(tmp_path / "parts", 2, 20, "auto")
-    assert parts.results == whole.results
-    models = [load_file(run.folder / "model.safetensors") for run in (whole, parts)]
+    assert parts.results == uninterrupted.results
+    models = [load_file(run.folder / "model.safetensors") for run in (uninterrupted, parts)]
     assert all(torch.equal(models[0][name], models[1][name]) for name in models[0])
     with pytest.raises(Exception, match=r"Resume with the \[model\]"):
         train(tmp_path / "parts", 2, 21, "auto", model={"kind": "mlp", "widths": [8]})
     off = train(tmp_path / "off", 2, 20, train={"steps": 20, "dtype": "float64"})
-    assert off.results != whole.results
-    assert lines(off.folder)[-1]["loss"] == lines(whole.folder)[-1]["loss"], "training is the same"
+    assert off.results != uninterrupted.results
+    assert lines(off.folder)[-1]["loss"] == lines(uninterrupted.folder)[-1]["loss"], (
+        "training is the same"
+    )
 
 
 def test_replicas_have_no_average():

@@ -75,12 +75,12 @@ def test_views_survive_backward_zero_grad_and_steps():
 def test_backward_passes_add_up():
     flat, x = FlatModel(small().eval()), torch.randn(6, 3)
     flat.module(x).square().sum().backward()
-    whole = flat.grads_P.clone()
+    total = flat.grads_P.clone()
     flat.zero_grad()
     for part in x.split([1, 2, 3]):
         flat.module(part).square().sum().backward()
-    torch.testing.assert_close(flat.grads_P, whole)
-    assert flat.grad_norm() == pytest.approx(float(whole.norm()))
+    torch.testing.assert_close(flat.grads_P, total)
+    assert flat.grad_norm() == pytest.approx(float(total.norm()))
 
 
 def test_channels_last_gradients_arrive_in_parameter_layout():
@@ -94,7 +94,7 @@ def test_channels_last_gradients_arrive_in_parameter_layout():
     assert is_one_vector(flat)
 
 
-def test_gradients_that_left_are_brought_back():
+def test_reassigned_gradients_are_copied_back():
     flat, x = FlatModel(small()), torch.randn(5, 3)
     flat.module.zero_grad(set_to_none=True)
     assert not any(flat.owns_gradient(p) for p in flat.parameters)
@@ -106,10 +106,10 @@ def test_gradients_that_left_are_brought_back():
     assert all(flat.owns_gradient(p) for p in flat.parameters)
     assert torch.equal(flat.grads_P, torch.cat([g.flatten() for g in strays]))
     flat.parameters[1].grad = None
-    kept = flat.grads_P.clone()
+    saved = flat.grads_P.clone()
     flat.attach_gradients()
     assert is_one_vector(flat)
-    assert torch.equal(flat.grads_P, kept)
+    assert torch.equal(flat.grads_P, saved)
 
 
 def test_a_tied_parameter_counts_once():
@@ -152,7 +152,7 @@ def test_frozen_parameters_are_left_alone_but_stored():
     assert "param.0.weight" in flat.state().tensors
 
 
-def test_training_leaves_parts_in_evaluation_mode_that_came_so():
+def test_train_keeps_submodules_that_were_in_eval_mode():
     model = small()
     model[0].eval()
     flat = FlatModel(model)
@@ -165,7 +165,7 @@ def test_training_leaves_parts_in_evaluation_mode_that_came_so():
 
 
 class Compiled(nn.Module):
-    """What torch.compile returns, without the compiler."""
+    """Imitates the wrapper that torch.compile returns, without the compiler."""
 
     def __init__(self, module):
         super().__init__()
@@ -198,8 +198,8 @@ class Scaled(nn.Module):
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # which Dynamo looks at
-def test_what_is_compiled_for_one_layer_is_right_for_all(monkeypatch):
-    """On a GPU, where faster code is made for parameters that seem to be aligned."""
+def test_code_compiled_for_one_layer_is_correct_for_all(monkeypatch):
+    """A GPU gets faster code for parameters that appear to be aligned."""
     torch.manual_seed(0)
     plain, x = nn.Sequential(*(Scaled() for _ in range(3))), torch.randn(5, 8)
     module, aligned = copy.deepcopy(plain), []
@@ -207,12 +207,12 @@ def test_what_is_compiled_for_one_layer_is_right_for_all(monkeypatch):
     monkeypatch.setattr(flat_model, "_may_be_misread", lambda *_: True)
     flat = FlatModel(module)
 
-    def look(graph, inputs):
+    def inspect_graph(graph, inputs):
         parameters = [t for t in inputs if tuple(t.shape) in [(8, 8), (8,), (1,)]]
         aligned.extend(map(tensor_is_aligned, parameters))
         return make_boxed_func(graph.forward)
 
-    backend = aot_autograd(fw_compiler=look, bw_compiler=look)
+    backend = aot_autograd(fw_compiler=inspect_graph, bw_compiler=inspect_graph)
     monkeypatch.setattr(nn.Module, "compile", partialmethod(nn.Module.compile, backend=backend))
     compile_layers(module)
     for model in (expected, flat):
@@ -263,7 +263,7 @@ def test_a_state_of_another_model_is_refused():
         FlatModel(nn.Sequential(*small(), nn.Linear(2, 2))).load_state(stored)
 
 
-def test_a_buffer_whose_entries_share_memory_is_named():
+def test_a_buffer_with_overlapping_elements_is_reported():
     model = nn.Linear(2, 1)
     model.register_buffer("scale", torch.ones(1).expand(3))
     with pytest.raises(RankError, match="the buffer scale: .*clone"):
@@ -275,13 +275,13 @@ def test_broadcast_takes_every_parameter_and_buffer():
     run_threads(2, lambda comm: (source, target)[comm.rank].broadcast(comm))
     assert torch.equal(source.params_P, trained(0).params_P)
     assert np.array_equal(source.params_P.numpy(), target.params_P.numpy())
-    for mine, its in zip(target.module.buffers(), source.module.buffers(), strict=True):
-        assert torch.equal(mine, its)
+    for local, its in zip(target.module.buffers(), source.module.buffers(), strict=True):
+        assert torch.equal(local, its)
     assert is_one_vector(target)
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         (
             lambda model: model.append(nn.Linear(2, 7)),
@@ -297,18 +297,18 @@ def test_broadcast_takes_every_parameter_and_buffer():
         ),
     ],
 )
-def test_models_that_differ_between_ranks_are_refused_on_all(change, said):
+def test_models_that_differ_between_ranks_are_refused_on_all(change, message):
     def rank_program(comm):
         model = nn.Sequential(nn.Linear(3, 2))
         if comm.rank == 2:
             change(model)
-        with pytest.raises(ConfigError, match=said):
+        with pytest.raises(ConfigError, match=message):
             FlatModel(model).broadcast(comm)
 
     run_threads(3, rank_program)
 
 
-def test_parameters_with_memory_of_their_own_come_back():
+def test_reassigned_parameter_data_is_copied_back():
     class Unit(nn.Linear):
         def forward(self, x):
             self.weight.data = self.weight.data / self.weight.data.norm()
@@ -326,8 +326,8 @@ def test_parameters_with_memory_of_their_own_come_back():
         optimiser.step(0.1)
         alone.step()
     assert is_one_vector(flat)
-    for mine, right in zip(flat.parameters, reference.parameters(), strict=True):
-        torch.testing.assert_close(mine, right)
+    for local, right in zip(flat.parameters, reference.parameters(), strict=True):
+        torch.testing.assert_close(local, right)
     first, second = flat.module[0].weight, flat.module[1].weight
     values = first.detach().clone(), second.detach().clone()
     first.data, second.data = second.data, first.data

@@ -43,11 +43,11 @@ def test_softmax_classification():
 def test_binary_classification_equals_two_logits():
     spec = Spec("classification", (2,), "float32", 2)
     logit, targets = torch.randn(9, 1, dtype=torch.float64), torch.randint(2, (9,))
-    one = per_sample_loss(Constant(logit), spec, torch.ones(9, 2), targets)
+    single = per_sample_loss(Constant(logit), spec, torch.ones(9, 2), targets)
     both = torch.cat([torch.zeros_like(logit), logit], 1)
     two = per_sample_loss(Constant(both), spec, torch.ones(9, 2), targets)
-    torch.testing.assert_close(one, two)
-    assert 0 < one[1].sum() < 9
+    torch.testing.assert_close(single, two)
+    assert 0 < single[1].sum() < 9
 
 
 def test_language_is_the_mean_over_the_window():
@@ -97,7 +97,7 @@ def test_no_samples_give_no_losses():
     assert linear.weight.grad.abs().sum() == 0
 
 
-class Own(nn.Linear):
+class CustomLoss(nn.Linear):
     """Has its own loss; `answer` picks what it returns."""
 
     answer = "loss"
@@ -111,17 +111,17 @@ class Own(nn.Linear):
         }[self.answer]
 
 
-def test_a_models_own_loss():
+def test_a_custom_per_sample_loss_is_used():
     spec = Spec("regression", (2,), "float32", 3)
-    own, x, y = Own(2, 3), torch.randn(4, 2), torch.randn(4)
-    loss_B, correct_B = per_sample_loss(own, spec, x, y)
-    torch.testing.assert_close(loss_B, own(x).abs().sum(1) + y)
+    model, x, y = CustomLoss(2, 3), torch.randn(4, 2), torch.randn(4)
+    loss_B, correct_B = per_sample_loss(model, spec, x, y)
+    torch.testing.assert_close(loss_B, model(x).abs().sum(1) + y)
     assert correct_B.isnan().all()
-    own.answer = "pair"
-    assert per_sample_loss(own, spec, x, y)[1].tolist() == [1.0] * 4
-    own.answer = "mean"
+    model.answer = "pair"
+    assert per_sample_loss(model, spec, x, y)[1].tolist() == [1.0] * 4
+    model.answer = "mean"
     with pytest.raises(ConfigError, match="one value per sample"):
-        per_sample_loss(own, spec, x, y)
+        per_sample_loss(model, spec, x, y)
 
 
 @pytest.mark.parametrize(
@@ -177,24 +177,24 @@ class Written(TorchDispatchMode):
         self.size, self.count = size, 0
 
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        found = function(*args, **(kwargs or {}))
-        new = isinstance(found, Tensor) and not function.is_view
+        result = function(*args, **(kwargs or {}))
+        new = isinstance(result, Tensor) and not function.is_view
         writes = not function._schema.name.endswith(("_", "empty_like"))
-        self.count += new and found.numel() == self.size and writes
-        return found
+        self.count += new and result.numel() == self.size and writes
+        return result
 
 
 @pytest.mark.parametrize("counts", [False, True])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_on_a_gpu_the_loss_of_tokens_is_the_same(dtype, counts, monkeypatch):
     spec = replace(Spec("language", (6,), "int64", 50), ignore_index=3 if counts else None)
-    given, targets = 4 * torch.randn(4, 6, 50), torch.randint(50, (4, 6))
+    source, targets = 4 * torch.randn(4, 6, 50), torch.randint(50, (4, 6))
     targets[0, 0] = 3
-    given[1, 1, targets[1, 1]] = -300.0  # of a probability that float32 does not know
+    source[1, 1, targets[1, 1]] = -300.0  # of a probability that float32 does not know
     results = []
     for device in ("cpu", "cuda"):
         with one_gpu(monkeypatch):
-            model = Constant(given.to(dtype), torch.float32).to(device)
+            model = Constant(source.to(dtype), torch.float32).to(device)
             model.outputs = model.outputs.to(device).requires_grad_()
             loss_B, correct_B = per_sample_loss(model, spec, targets.to(device), targets.to(device))
             (loss_B.sum() / 7).backward()
@@ -206,9 +206,9 @@ def test_on_a_gpu_the_loss_of_tokens_is_the_same(dtype, counts, monkeypatch):
 def test_on_a_gpu_the_loss_of_tokens_writes_less():
     logits, written = torch.randn(4, 6, 50, dtype=torch.bfloat16, requires_grad=True), []
     for loss in (token_loss, TokenLoss.apply):
-        with Written(logits.numel()) as seen:
+        with Written(logits.numel()) as counts:
             loss(logits, torch.randint(50, (4, 6)), torch.float32)[0].sum().backward()
-        written.append(seen.count)
+        written.append(counts.count)
     assert written == [5, 3]
 
 
@@ -231,16 +231,16 @@ def test_a_compiled_loss_writes_the_gradient_of_its_logits_alone(counts):
     )
     logits = torch.randn(4, 6, 50, dtype=torch.bfloat16, requires_grad=True)
     targets = torch.randint(50, (4, 6))
-    loss, given = token_loss, (logits, targets, torch.float32)
+    loss, source = token_loss, (logits, targets, torch.float32)
     if counts:
-        loss, given = counted_loss, (logits.movedim(-1, 1), targets, targets > 9, torch.float32)
+        loss, source = counted_loss, (logits.movedim(-1, 1), targets, targets > 9, torch.float32)
     with Written(logits.numel()) as plain:
-        expected = loss(*given)
+        expected = loss(*source)
         expected[0].sum().backward()
     assert plain.count >= 4
     gradient, logits.grad = logits.grad, None
-    found = torch.compile(loss, backend=backend)(*given)
-    found[0].sum().backward()
+    result = torch.compile(loss, backend=backend)(*source)
+    result[0].sum().backward()
     assert written == [torch.bfloat16]
-    torch.testing.assert_close(found, expected)
+    torch.testing.assert_close(result, expected)
     torch.testing.assert_close(logits.grad, gradient)

@@ -167,7 +167,7 @@ MISFITS = [
 
 
 @pytest.mark.parametrize(("config", "spec", "remedy"), MISFITS)
-def test_a_misfit_says_what_fits(config, spec, remedy):
+def test_unsupported_data_lists_the_suitable_models(config, spec, remedy):
     with pytest.raises(ConfigError, match=remedy):
         build(config, spec)
 
@@ -187,7 +187,7 @@ IMPOSSIBLE = [
 
 
 @pytest.mark.parametrize("config", IMPOSSIBLE)
-def test_impossible_tables_are_refused(config):
+def test_invalid_configurations_are_rejected(config):
     with pytest.raises(ValidationError):
         MODELS.validate_python(config)
 
@@ -204,7 +204,7 @@ def lazy(spec):
 """
 
 
-def test_a_users_own_model(tmp_path, monkeypatch):
+def test_a_custom_model_is_built(tmp_path, monkeypatch):
     (tmp_path / "own_model_for_test.py").write_text(CUSTOM)
     monkeypatch.syspath_prepend(tmp_path)
     module = build({"kind": "own_model_for_test:make", "args": {"width": 9}}, VECTOR5)
@@ -236,36 +236,36 @@ def test_the_layers_of_a_model(table, spec, count):
     assert len(list(layers(MODELS.validate_python(table).build(spec)))) == count
 
 
-def test_a_recomputed_layer_keeps_less_and_gives_the_same_gradient():
+def test_activation_checkpointing_saves_less_and_gives_the_same_gradient():
     tokens = torch.randint(65, (4, 16), generator=torch.Generator().manual_seed(0))
-    found = []
+    result = []
     for recompute in (False, True):
         torch.manual_seed(0)
         module = MODELS.validate_python(SMALL_GPT | {"dropout": 0.2}).build(TEXT)
         if recompute:
             recompute_layers(module)
         torch.manual_seed(1)
-        kept = []
+        saved = []
         with torch.autograd.graph.saved_tensors_hooks(
-            lambda t, kept=kept: kept.append(t.numel()) or t, lambda t: t
+            lambda t, saved=saved: saved.append(t.numel()) or t, lambda t: t
         ):
             loss = module(tokens).square().mean()
         loss.backward()
-        found.append((sum(kept), [p.grad for p in module.parameters()]))
-    (whole, expected), (less, gradients) = found
-    assert less < whole / 3
+        result.append((sum(saved), [p.grad for p in module.parameters()]))
+    (plain, expected), (less, gradients) = result
+    assert less < plain / 3
     assert all(map(torch.equal, gradients, expected))
 
 
-def test_on_a_gpu_the_table_of_tokens_has_a_suitable_length(monkeypatch):
+def test_on_a_gpu_the_vocabulary_is_padded(monkeypatch):
     """65 tokens make a product of 128 columns, with the same result and gradient."""
-    found = []
+    result = []
     tokens = inputs_for(TEXT, 3)
     for device in ("cpu", "cuda"):
         with one_gpu(monkeypatch):
             model = build(SMALL_GPT, TEXT).to(device)
             logits = model(tokens.to(device))
             logits.square().mean().backward()
-            found.append([logits.detach().cpu(), model.token.weight.grad.cpu()])
+            result.append([logits.detach().cpu(), model.token.weight.grad.cpu()])
             assert logits.stride(1) == (65 if device == "cpu" else 128)
-    torch.testing.assert_close(*found)
+    torch.testing.assert_close(*result)

@@ -68,7 +68,7 @@ def held_out_loss(folder):
     return torch.nn.functional.cross_entropy(logits.transpose(1, 2), windows[:, 1:]).item()
 
 
-def own_model(spec, pretrained_model_name_or_path):
+def custom_model(spec, pretrained_model_name_or_path):
     return transformers.GPT2LMHeadModel.from_pretrained(pretrained_model_name_or_path)
 
 
@@ -83,7 +83,9 @@ def test_the_run_folder_and_an_export_load_with_the_loss_of_the_run(tiny, capsys
     assert loss < held_out_loss(tiny) - 0.05
     assert held_out_loss("run") == pytest.approx(loss, rel=1e-6)
     records = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
-    assert [each["metrics"] for each in records if each["kind"] == "eval"] == [{"width": 16}]
+    assert [directory["metrics"] for directory in records if directory["kind"] == "eval"] == [
+        {"width": 16}
+    ]
 
     for name in ("model.safetensors", "config.json"):  # as in an unfinished run
         Path("run", name).unlink()
@@ -97,9 +99,9 @@ def test_the_run_folder_and_an_export_load_with_the_loss_of_the_run(tiny, capsys
     assert Path("config.json").read_text() == "{}"
 
 
-def test_the_model_of_an_own_function_loads_too(tiny):
+def test_the_model_of_a_custom_function_loads_too(tiny):
     Path("gpt2.toml").write_text(
-        Path("gpt2.toml").read_text().replace(CAUSAL, f"{__name__}:own_model")
+        Path("gpt2.toml").read_text().replace(CAUSAL, f"{__name__}:custom_model")
     )
     loss = train(tiny, "checkpoint.at_end=false")["loss"]
     assert held_out_loss("run") == pytest.approx(loss, rel=1e-6)
@@ -123,7 +125,7 @@ def test_dropout_is_on(tiny):
     assert all(module.training for module in build(tiny).modules())
 
 
-def test_what_does_not_fit_the_model_is_refused(tiny):
+def test_data_that_do_not_fit_the_model_are_rejected(tiny):
     with pytest.raises(ConfigError, match="set data.context = 8 or less"):
         build(tiny, Spec("language", (9,), "int64", 12))
     with pytest.raises(ConfigError, match="17 different tokens and the model has only 16"):

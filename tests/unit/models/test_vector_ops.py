@@ -10,7 +10,7 @@ from hpctrain.optimiser import Sgd
 from hpctrain.optimiser.param_shard import ParameterShard
 
 LONG = 30_000_001
-"""Of so many normal entries torch's norm is 0.2 % too small."""
+"""A length at which torch's norm of normally distributed values is 0.2 % too small."""
 
 
 @pytest.fixture(scope="module")
@@ -19,22 +19,22 @@ def long():
 
 
 @pytest.mark.parametrize("n", [0, 1, 1000, 1 << 21, LONG])
-def test_they_are_those_of_float64(long, n):
-    one, other = long[:n], long[:n].flip(0)
+def test_results_match_float64(long, n):
+    first, other = long[:n], long[:n].flip(0)
     close = {"rtol": 5e-5, "atol": 0.0}
-    torch.testing.assert_close(vector_ops.norm(one), one.double().norm(), **close)
+    torch.testing.assert_close(vector_ops.norm(first), first.double().norm(), **close)
     torch.testing.assert_close(
-        vector_ops.distance(one, other), (one - other).double().norm(), **close
+        vector_ops.distance(first, other), (first - other).double().norm(), **close
     )
-    torch.testing.assert_close(vector_ops.dot(one, one), one.double().square().sum(), **close)
+    torch.testing.assert_close(vector_ops.dot(first, first), first.double().square().sum(), **close)
 
 
-def test_a_short_vector_has_torchs_bits(long):
+def test_a_short_vector_matches_torch_bitwise(long):
     assert float(vector_ops.norm(long[:800_000])) == float(long[:800_000].norm())
 
 
 @pytest.mark.parametrize("sharded", [False, True])
-def test_a_long_gradient_is_clipped_to_the_length_asked_for(long, sharded):
+def test_a_long_gradient_is_clipped_to_the_requested_norm(long, sharded):
     flat = FlatModel(nn.ParameterList([torch.zeros(LONG)]))
     flat.grads_P.copy_(long)
     shard = ParameterShard(flat.slices, None) if sharded else None
