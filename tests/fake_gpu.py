@@ -45,18 +45,18 @@ class FakeGpu:
 
     def __init__(self) -> None:
         self.waits = 0
-        """How often the host has waited for the GPU."""
+        """Number of host synchronizations with the GPU."""
         self._engine = torch.autograd.Variable._execution_engine
         self.pinned = 0
-        """How often memory of the host has been pinned for it."""
+        """Number of pinned host allocations."""
         self.strays: set[str] = set()
-        """Where threads have opened a context on another GPU."""
+        """Code locations at which threads created a context on another GPU."""
         self._free_at = 0.0
         self._here = threading.local()
 
     @property
     def free_at(self) -> float:
-        """When the queue will be empty."""
+        """The time at which the GPU's queue will be empty."""
         return max(self._free_at, time.perf_counter())
 
     @property
@@ -267,7 +267,7 @@ class FakeStream:
         self._gpu.wait()
 
     def query(self) -> bool:
-        """Whether this thread has waited for the queue since `record`."""
+        """Return whether this thread has waited for the queue since `record`."""
         self._gpu.touch()
         return self._gpu.waits_here > self._waits
 
@@ -338,7 +338,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
     group = torch.optim.Optimizer._group_tensors_by_device_and_dtype
 
     def grouped(lists, with_indices=False):
-        """As torch, which looks at where the memory is."""
+        """Group by the simulated device, since torch looks at the real memory."""
         groups = group(lists, with_indices)
         return {(lists[0][0].device, dtype): rest for (_, dtype), rest in groups.items()}
 
@@ -350,7 +350,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
             watch(model, parameters)
 
     def shared(tensor):
-        """The same memory in a storage of its own, where it was."""
+        """Return the same memory in a new storage, on the same simulated device."""
         with torch._C.DisableTorchFunction():
             return from_dlpack(tensor.as_subclass(Tensor)).as_subclass(type(tensor))
 

@@ -60,12 +60,12 @@ class Work:
 
 
 def plain(tensor: Tensor) -> Tensor:
-    """The same memory, as that of the host."""
+    """Return a view of a simulated GPU tensor as a plain CPU tensor."""
     return tensor.detach().as_subclass(Tensor)
 
 
 def host(tensor: Tensor) -> np.ndarray:
-    """A copy that a communicator takes."""
+    """Return a flat numpy copy that a communicator accepts."""
     full = plain(tensor).contiguous()
     return (full.float() if full.dtype.itemsize == 2 else full).clone().view(-1).numpy()
 

@@ -50,7 +50,7 @@ _SETTINGS = (
     "NCCL_PROTO",
     "SLURM_MPI_TYPE",
 )
-_LIBRARIES = {"libucp.so": "ucx", "libfabric.so": "libfabric", "libpsm2.so": "psm2"}
+_LIBRARIES = {"libucp": "ucx", "libfabric": "libfabric", "libpsm2": "psm2"}
 _ALL_IDS = ["0", "0", "4294967295"]
 _IMAGE = Path("/.singularity.d/labels.json")
 
@@ -157,12 +157,8 @@ def _gpus(environment: Mapping[str, str]) -> Gpus:
 
 def _fabric() -> list[str]:
     """Return the node's InfiniBand and Slingshot (cxi) devices, such as "infiniband/mlx5_0"."""
-    devices = []
-    for kind in ("infiniband", "cxi"):
-        folder = Path("/sys/class") / kind
-        if folder.is_dir():
-            devices += [f"{kind}/{entry.name}" for entry in sorted(folder.iterdir())]
-    return devices
+    folders = filter(Path.is_dir, (Path("/sys/class/infiniband"), Path("/sys/class/cxi")))
+    return [f"{kind.name}/{entry.name}" for kind in folders for entry in sorted(kind.iterdir())]
 
 
 def _container(environment: Mapping[str, str]) -> Container | None:
@@ -182,11 +178,7 @@ def _user_site() -> str | None:
 
 
 def _libraries_in_memory() -> list[str]:
-    try:
-        maps = Path("/proc/self/maps").read_text(errors="replace")
-    except OSError:
-        return []
-    return [title for name, title in _LIBRARIES.items() if name in maps]
+    return [title for name, title in _LIBRARIES.items() if loaded_library(name)]
 
 
 def _positive(text: str) -> int | None:

@@ -66,14 +66,10 @@ def namespaces(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         text += f"; {' and '.join(settings)} set"
         yield Finding("namespaces", "note", text, values=values)
         return
-    yield Finding(
-        "namespaces",
-        "warning",
-        f'{text}: copies from process to process (CMA) fail with "Operation not permitted"',
-        "apptainer exec --sharens; or UCX_TLS=^cma,posix and, for Open MPI, "
-        "OMPI_MCA_btl_vader_single_copy_mechanism=none (4.x), OMPI_MCA_smsc=^cma (5.x)",
-        values,
-    )
+    text += ': copies from process to process (CMA) fail with "Operation not permitted"'
+    fix = "apptainer exec --sharens; or UCX_TLS=^cma,posix and, for Open MPI, "
+    fix += "OMPI_MCA_btl_vader_single_copy_mechanism=none (4.x), OMPI_MCA_smsc=^cma (5.x)"
+    yield Finding("namespaces", "warning", text, fix, values)
 
 
 def user_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
@@ -81,10 +77,6 @@ def user_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
     leaking = [rank.rank for rank in ranks if rank.container and rank.user_site]
     if leaking:
         folder = ranks[leaking[0]].user_site
-        yield Finding(
-            "user_packages",
-            "warning",
-            f"{name_ranks(leaking)}: Python in the container also reads {folder}",
-            "set PYTHONNOUSERSITE=1",
-            {"folder": folder},
-        )
+        text = f"{name_ranks(leaking)}: Python in the container also reads {folder}"
+        fix = "set PYTHONNOUSERSITE=1"
+        yield Finding("user_packages", "warning", text, fix, {"folder": folder})

@@ -121,9 +121,7 @@ def measure_on(
         groups = {"node": by_node, "cross": [[ranks[0] for ranks in by_node]]}
         rates = {}
         for scope, members in groups.items():
-            for ranks in members:
-                if len(ranks) < 2:
-                    continue
+            for ranks in (ranks for ranks in members if len(ranks) > 1):
                 group = dist.new_group(ranks)  # all ranks must call this, members or not
                 if comm.rank in ranks:
                     took_s = time_call(partial(dist.all_reduce, vector, group=group))

@@ -35,14 +35,10 @@ def node_map(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
     values = {"hosts": hosts, "ranks_per_node": sizes}
     yield Finding("nodes", "ok", f"{topology.describe()}: {shown}", values=values)
     if len(set(sizes)) > 1:
-        yield Finding(
-            "nodes",
-            "note",
-            f"uneven: between {min(sizes)} and {max(sizes)} ranks per node",
-            "equal numbers make full use of every node: srun --ntasks-per-node, mpirun --map-by "
-            "ppr:R:node, PBS mpiprocs",
-            values,
-        )
+        text = f"uneven: between {min(sizes)} and {max(sizes)} ranks per node"
+        fix = "equal numbers make full use of every node: srun --ntasks-per-node, mpirun --map-by "
+        fix += "ppr:R:node, PBS mpiprocs"
+        yield Finding("nodes", "note", text, fix, values)
     for host in sorted({host for host in hosts if hosts.count(host) > 1}):
         leaders = [members[0] for members in by_node if topology.hosts[members[0]] == host]
         kernels = {ranks[leader].boot_id for leader in leaders}
@@ -58,12 +54,9 @@ def node_map(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         yield Finding("nodes", "warning", text, fix, {"host": host, "ranks": leaders})
     allocation = ranks[0].allocation
     if allocation and allocation.nodes and allocation.nodes > topology.n_nodes:
-        yield Finding(
-            "nodes",
-            "warning",
-            f"the job has {allocation.nodes} nodes, the ranks run on {topology.n_nodes} of them",
-            "start ranks on every node: srun --ntasks-per-node, mpirun --map-by ppr:R:node",
-        )
+        text = f"the job has {allocation.nodes} nodes, the ranks run on {topology.n_nodes} of them"
+        fix = "start ranks on every node: srun --ntasks-per-node, mpirun --map-by ppr:R:node"
+        yield Finding("nodes", "warning", text, fix)
 
 
 def cores(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
@@ -157,27 +150,27 @@ def gpus(ranks: Sequence[Facts], topology: Topology) -> Iterator[Finding]:
         fix = 'request GPUs on every node, or set train.device = "cpu"'
         yield Finding("gpus", "fault", f"{name_ranks(lacking)} see no GPU, the others do", fix)
     visible = {rank.rank: rank.gpus.seen if rank.gpus else [] for rank in ranks}
-    unassigned = [
+    gpuless = [
         member
         for members in topology.ranks_by_node
         for member, index in zip(members, share_out([visible[m] for m in members]), strict=True)
         if index is None and member not in lacking
     ]
-    if unassigned:
-        first = ranks[unassigned[0]]
+    if gpuless:
+        first = ranks[gpuless[0]]
         members = topology.ranks_on(topology.node_of[first.rank])
         shown = {gpu for member in members for gpu in visible[member]}
         yield Finding(
             "gpus",
             "fault",
-            f"{name_ranks(unassigned)} would have no GPU of their own ({first.host}: {len(members)} "
+            f"{name_ranks(gpuless)} would have no GPU of their own ({first.host}: {len(members)} "
             f'ranks, {len(shown)} GPU(s) shown to them): train.device = "auto" refuses this',
             "start one rank per GPU; give each rank its own (unset CUDA_VISIBLE_DEVICES, or srun "
             '--gpus-per-task=1); or set train.device = "cpu"',
-            {"ranks": unassigned, "host": first.host, "gpus": sorted(shown)},
+            {"ranks": gpuless, "host": first.host, "gpus": sorted(shown)},
         )
     yield from _far(ranks, topology, visible)
-    if not (lacking or unassigned):
+    if not (lacking or gpuless):
         settings = sorted({r.gpus.visible or "no restriction" for r in with_gpus if r.gpus})
         text = f"one for each rank ({some(settings, 3)})"
         yield Finding("gpus", "ok", text, values={"devices": len(ranks)})
@@ -255,14 +248,10 @@ def temporary(ranks: Sequence[Facts]) -> Iterator[Finding]:
         return
     length = max(r.tmpdir_letters or 0 for r in ranks)
     if length > MOST_LETTERS:
-        yield Finding(
-            "temporary",
-            "warning",
-            f"TMPDIR has {length} characters, but DataLoader workers allow at most "
-            f"{MOST_LETTERS}: the DataLoader would hang",
-            "export TMPDIR=$(mktemp -d /tmp/XXXXXX)",
-            {"letters": length},
-        )
+        text = f"TMPDIR has {length} characters, but DataLoader workers allow at most "
+        text += f"{MOST_LETTERS}: the DataLoader would hang"
+        fix = "export TMPDIR=$(mktemp -d /tmp/XXXXXX)"
+        yield Finding("temporary", "warning", text, fix, {"letters": length})
         return
     if by_host:
         yield Finding("temporary", "ok", _space_text(list(by_host.values())))
@@ -273,14 +262,11 @@ def shared_memory(ranks: Sequence[Facts]) -> Iterator[Finding]:
     by_host = {r.host: r.shared_memory for r in ranks if r.shared_memory}
     for host, info in by_host.items():
         if info.free_bytes < _MIN_SHM_BYTES:
-            yield Finding(
-                "shared_memory",
-                "warning",
-                f"/dev/shm on {host}: {memory_text(info.free_bytes)} of "
-                f"{memory_text(info.total_bytes)} free",
-                "docker run --shm-size=4g; or remove what dead jobs left there",
-                {"host": host, "free_bytes": info.free_bytes},
-            )
+            free, total = memory_text(info.free_bytes), memory_text(info.total_bytes)
+            text = f"/dev/shm on {host}: {free} of {total} free"
+            fix = "docker run --shm-size=4g; or remove what dead jobs left there"
+            values = {"host": host, "free_bytes": info.free_bytes}
+            yield Finding("shared_memory", "warning", text, fix, values)
             return
     if by_host:
         yield Finding("shared_memory", "ok", _space_text(list(by_host.values())))

@@ -41,13 +41,9 @@ def launcher(ranks: Sequence[Facts]) -> Iterator[Finding]:
     size = first.mpi.size
     values["mpi_size"] = size
     if first.launcher_size not in (None, size):
-        yield Finding(
-            "launcher",
-            "warning",
-            f"{first.launcher} reports {first.launcher_size} processes, but MPI reports {size}",
-            "start hpctrain directly under the launcher, not from inside another MPI program",
-            values,
-        )
+        text = f"{first.launcher} reports {first.launcher_size} processes, but MPI reports {size}"
+        fix = "start hpctrain directly under the launcher, not from inside another MPI program"
+        yield Finding("launcher", "warning", text, fix, values)
         return
     text = f"{first.launcher}, {size} rank{'s' * (size > 1)} as MPI sees them"
     yield Finding("launcher", "ok", text, values=values)
@@ -94,10 +90,8 @@ def thread_level(ranks: Sequence[Facts]) -> Iterator[Finding]:
 
 def torch(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that torch imports on one rank of every node, and report its version and build."""
-    broken = [r for r in ranks if r.probe and "torch" in r.probe.problems]
-    for rank in broken[:3]:
-        assert rank.probe is not None
-        text = f"{name_ranks([rank.rank])} on {rank.host}: {rank.probe.problems['torch']}"
+    broken = _import_errors(ranks, "torch")
+    for text in broken[:3]:
         yield Finding("torch", "fault", text, "repair the Python environment of that node")
     info = ranks[0].probe.torch if ranks[0].probe else None
     if info and not broken:
@@ -111,10 +105,8 @@ def horovod(ranks: Sequence[Facts]) -> Iterator[Finding]:
     if ranks[0].versions.get("horovod") is None:
         yield Finding("horovod", "note", "not installed", _BUILD_HOROVOD)
         return
-    broken = [r for r in ranks if r.probe and "horovod" in r.probe.problems]
-    for rank in broken[:3]:
-        assert rank.probe is not None
-        text = f"{name_ranks([rank.rank])} on {rank.host}: {rank.probe.problems['horovod']}"
+    broken = _import_errors(ranks, "horovod")
+    for text in broken[:3]:
         yield Finding("horovod", "warning", text, _BUILD_HOROVOD)
     probe = ranks[0].probe
     info = probe.horovod if probe else None
@@ -161,27 +153,25 @@ def versions(ranks: Sequence[Facts]) -> Iterator[Finding]:
     for name, by_rank in rows:
         if len(set(by_rank.values())) > 1:
             differing += 1
-            yield Finding(
-                "versions",
-                "fault",
-                _differences(name, by_rank, ranks),
-                "give all nodes the same environment (one shared folder, module or image)",
-                {"what": name, "by_rank": by_rank},
-            )
+            text = _differences(name, by_rank, ranks)
+            fix = "give all nodes the same environment (one shared folder, module or image)"
+            yield Finding("versions", "fault", text, fix, {"what": name, "by_rank": by_rank})
     processors = {r.rank: r.processor for r in ranks if r.processor}
     if len(set(processors.values())) > 1:
-        yield Finding(
-            "processors",
-            "note",
-            _differences("processor", processors, ranks),
-            "sums may differ in their last bits, and the slowest rank sets the pace: ask the "
-            "scheduler for one kind of node if that matters",
-            {"by_rank": processors},
-        )
+        text = _differences("processor", processors, ranks)
+        fix = "sums may differ in their last bits, and the slowest rank sets the pace: ask the "
+        fix += "scheduler for one kind of node if that matters"
+        yield Finding("processors", "note", text, fix, {"by_rank": processors})
     if not differing:
         shown = [row for row in rows if row[0] in _MUST_AGREE or len(ranks) == 1]
         text = ", ".join(f"{n} {v}" for n, by in shown if (v := next(iter(by.values()), None)))
         yield Finding("versions", "ok", f"the same on all ranks: {text}" if ranks[1:] else text)
+
+
+def _import_errors(ranks: Sequence[Facts], library: str) -> list[str]:
+    """Return a message for each rank on which the import probe failed to load `library`."""
+    errors = [(r, r.probe.problems.get(library)) for r in ranks if r.probe]
+    return [f"rank {r.rank} on {r.host}: {error}" for r, error in errors if error is not None]
 
 
 def _differences(name: str, by_rank: Mapping[int, str | None], ranks: Sequence[Facts]) -> str:

@@ -47,11 +47,8 @@ class Staging:
         wire = self._wire or bucket.dtype
         buffers = self._buffers.get(index)
         if buffers is None or buffers[1].shape != bucket.shape or buffers[1].dtype != wire:
-            buffers = (
-                None if wire == bucket.dtype else torch.empty_like(bucket, dtype=wire),
-                host_buffer(bucket.shape, wire, bucket.device),
-            )
-            self._buffers[index] = buffers
+            cast = None if wire == bucket.dtype else torch.empty_like(bucket, dtype=wire)
+            buffers = self._buffers[index] = cast, host_buffer(bucket.shape, wire, bucket.device)
         return _FromCuda(bucket, *buffers, self._stream)
 
 

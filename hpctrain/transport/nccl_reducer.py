@@ -349,15 +349,14 @@ def _rendezvous(comm: Communicator, timeout_s: float) -> TCPStore:
             f"{problem}, and NCCL starts there. Name the network between the nodes: {HOST}=ib0, or "
             'an address of the first one; or set exchange.dense_backend = "mpi"'
         )
-    store: TCPStore | None = None
     if comm.rank == 0:
         # Port 0: the system picks a free one; nobody has joined yet, so do not wait for them.
         store = TCPStore(
             host, 0, comm.size, is_master=True, timeout=timeout, wait_for_workers=False
         )
-    port = comm.broadcast_json(store.port if store is not None else None)
-    if store is not None:
+        comm.broadcast_json(store.port)
         return store
+    port = comm.broadcast_json(None)
     try:
         return TCPStore(host, port, comm.size, is_master=False, timeout=timeout)
     except (RuntimeError, OSError) as error:

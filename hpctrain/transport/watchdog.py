@@ -109,9 +109,8 @@ class Watchdog:
         self._heartbeat_timeout_s = _heartbeat_timeout_s()
         self._uses_ddp = False
         self._last_key: tuple[object, ...] | None = None
-        self._places: list[tuple[RankPosition | None, float]] = [
-            (None, self._moved_at_s)
-        ] * comm.size
+        no_heartbeat: tuple[RankPosition | None, float] = (None, self._moved_at_s)
+        self._places = [no_heartbeat] * comm.size
         self._heard_root_at_s = self._moved_at_s
         self._departed: set[int] = set()
         self._stop = threading.Event()
@@ -172,7 +171,7 @@ class Watchdog:
         """
         if self._thread is not None:
             stopped = self._stop.is_set()
-            self._end_thread()
+            self.silence()
             self._thread = None
             if not stopped:
                 self._say_goodbye()
@@ -182,9 +181,6 @@ class Watchdog:
 
         Local.
         """
-        self._end_thread()
-
-    def _end_thread(self) -> None:
         self._stop.set()
         if self._thread is not None and self._thread is not threading.current_thread():
             self._thread.join(_JOIN_S)

@@ -1,4 +1,4 @@
-"""Batches that change, through MPI and Horovod: decisions agree, and a plan repeats bit by bit."""
+"""Adaptive batch sizes over MPI and Horovod: ranks agree, and a plan replays bitwise."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ def test_goodput_is_replayed_bitwise(comm, rank_tmp_path, backend):
 
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("kind", ["dense", "topk"])
-def test_noise_decides_and_a_stopped_run_decides_alike(comm, rank_tmp_path, kind):
+def test_noise_based_batch_sizes_are_the_same_after_a_resume(comm, rank_tmp_path, kind):
     exchange = {"kind": kind, "bucket_mib": 0.002} | ({"density": 0.1} if kind == "topk" else {})
     batch = {"kind": "cosine", "batch_global": 16, "batch_max": 64, "measure": "on"}
     tree = MLP | {"exchange": exchange, "batch": batch | {"check_every": 8}}
     tree |= {"lr": {"base": 0.02}, "train": {"steps": 72}}
-    whole = run(comm, tree, rank_tmp_path / "whole")
+    uninterrupted = run(comm, tree, rank_tmp_path / "whole")
     assert len({line["batch_global"] for line in plan(rank_tmp_path / "whole")}) > 1
     run(comm, tree | {"train": {"steps": 51}}, rank_tmp_path / "parts")
-    assert run(comm, tree, rank_tmp_path / "parts", resume="auto") == whole
+    assert run(comm, tree, rank_tmp_path / "parts", resume="auto") == uninterrupted
     assert plan(rank_tmp_path / "parts") == plan(rank_tmp_path / "whole")

@@ -1,3 +1,5 @@
+"""The MPI communicator satisfies the `Communicator` contract."""
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -16,7 +18,9 @@ def test_contract(check: Callable[[Communicator], None], comm: Communicator) -> 
 
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("check", communicators.CHECKS, ids=lambda check: check.__name__)
-def test_contract_on_a_part(check: Callable[[Communicator], None], comm: Communicator) -> None:
+def test_contract_on_a_sub_communicator(
+    check: Callable[[Communicator], None], comm: Communicator
+) -> None:
     part = comm.split(0 if comm.rank != 1 else None, key=-comm.rank)
     if part is not None:
         check(part)

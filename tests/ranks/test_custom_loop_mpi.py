@@ -1,4 +1,4 @@
-"""`hpctrain.attach` around loops as people write them, over MPI and Horovod."""
+"""`hpctrain.attach` in typical custom training loops, over MPI and Horovod."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ def check_all(comm, backend):
 
 
 @pytest.mark.ranks(3)
-def test_ranks_end_where_one_process_ends(comm):
+def test_ranks_reach_the_weights_of_a_single_process(comm):
     check_all(comm, "mpi")
 
 
 @pytest.mark.ranks(2)
-def test_over_horovod_too(comm):
+def test_ranks_reach_the_weights_of_a_single_process_with_horovod(comm):
     check_all(comm, "horovod")
 
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
-def test_the_examples_of_scripts_do_too(script, rank_tmp_path, monkeypatch):
+def test_example_scripts_reach_the_weights_of_a_single_process(script, rank_tmp_path, monkeypatch):
     monkeypatch.chdir(rank_tmp_path)
     assert distance(script, torch.float64) < 1e-9

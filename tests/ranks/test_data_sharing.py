@@ -24,7 +24,7 @@ RANK_BYTES = 8 << 20
 
 
 def read_all(samples: Samples) -> None:
-    """Touch every page from this rank, in batches that are small beside the set."""
+    """Touch every page from this rank, in batches that are small relative to the data set."""
     for start in range(0, len(samples), 16):
         samples.batch(np.arange(start, min(start + 16, len(samples))), 0)
 
@@ -47,7 +47,7 @@ def pss_bytes() -> int:
 
 
 def pss_of_all(comm: Communicator) -> int:
-    """Collective."""
+    """Return the proportional set size summed over all ranks. Collective."""
     comm.barrier()
     total = np.array([pss_bytes()])
     comm.barrier()
@@ -75,8 +75,8 @@ def memory_map(n_bytes: int, folder: Path, comm: Communicator) -> Text:
 def test_all_ranks_together_hold_one_copy(
     comm: Communicator, rank_tmp_path: Path, make: Any
 ) -> None:
-    room = os.statvfs("/dev/shm")
-    if room.f_bavail * room.f_frsize < 2 * SET_BYTES:
+    shm = os.statvfs("/dev/shm")
+    if shm.f_bavail * shm.f_frsize < 2 * SET_BYTES:
         pytest.skip("/dev/shm is too small for this test")
     warm_up = make(WARM_UP_BYTES, rank_tmp_path, comm).load(comm.node(), 0)
     read_all(warm_up.train)
@@ -99,8 +99,8 @@ def test_every_rank_reads_what_the_first_one_wrote(comm: Communicator) -> None:
         data = config.load(comm.node(), 0)
         for part in (data.train, data.test):
             inputs, targets = part.batch(np.arange(len(part)), 0)
-            mine = inputs.numpy().tobytes() + targets.numpy().tobytes()
-            assert len(set(comm.allgather_bytes(mine))) == 1
+            local = inputs.numpy().tobytes() + targets.numpy().tobytes()
+            assert len(set(comm.allgather_bytes(local))) == 1
         data.close()
 
 

@@ -20,11 +20,11 @@ TREE = {
 
 
 @pytest.mark.ranks(3)
-def test_equal_to_one_rank(comm: Communicator) -> None:
+def test_diversity_equals_that_of_a_single_rank(comm: Communicator) -> None:
     loaded = from_mapping(TREE)
-    found = measure_run(loaded, World(comm), rank_samples=40)
-    (alone,) = run_threads(1, lambda one: measure_run(loaded, World(one), rank_samples=40))
-    assert found.diversity.b_s == pytest.approx(alone.diversity.b_s, rel=1e-10)
-    assert found.rank == pytest.approx(alone.rank, rel=1e-6)
-    said = comm.allgather_bytes(found.to_json().encode())
-    assert len(set(said)) == 1
+    result = measure_run(loaded, World(comm), rank_samples=40)
+    (alone,) = run_threads(1, lambda entry: measure_run(loaded, World(entry), rank_samples=40))
+    assert result.diversity.b_s == pytest.approx(alone.diversity.b_s, rel=1e-10)
+    assert result.rank == pytest.approx(alone.rank, rel=1e-6)
+    gathered = comm.allgather_bytes(result.to_json().encode())
+    assert len(set(gathered)) == 1

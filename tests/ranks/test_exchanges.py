@@ -1,4 +1,4 @@
-"""Every exchange over MPI; one host is one node, so single ranks are the parties of most rows."""
+"""Every gradient exchange over MPI. All ranks share a node, so most cases compress per rank."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ COUNTED = [topk.bytes_counted_are_bytes_stated, topk.warm_up_goes_down_to_the_de
 
 
 def alone(row: Row) -> Row:
-    """Every rank a party of its own."""
+    """Return the case with every rank as a separate sender."""
     if not isinstance(row.config, Topk | Auto):
         return row
     return replace(row, config=row.config.model_copy(update={"hierarchy": False}))
 
 
 SHARED = [row for row in topk.ROWS if row.config.hierarchy][:2]
-"""Of these the ranks share a window and are one party."""
+"""Cases in which the ranks share a window and compress as one sender."""
 ROWS = [alone(row) for row in exchanges.ROWS] + [
     replace(row, name=f"{row}-one-node") for row in SHARED
 ]
@@ -68,8 +68,8 @@ def test_delays_change_nothing(row: Row, comm: Communicator) -> None:
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("algorithm", ["gather", "owner", "exclusive"])
-def test_what_gpus_pick_may_arrive_in_any_order(algorithm, comm, monkeypatch):
-    """In a thread beside backward, with buckets that are summed whole and measured ones."""
+def test_gpu_selections_may_arrive_in_any_order(algorithm, comm, monkeypatch):
+    """Runs in a thread during backward, with uncompressed buckets and measured ones."""
     monkeypatch.setattr(running, "THREADED_FROM", 0)
     monkeypatch.setattr(ExchangeContext, "on_host", False)
     monkeypatch.setattr(HostCopy, "test", lambda _: random.random() < 0.2)

@@ -1,4 +1,4 @@
-"""Models that torch's `fully_shard` spreads over pairs of ranks, attached across the pairs."""
+"""Models sharded by torch's `fully_shard` within pairs of ranks, and attached across the pairs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SAMPLES = 12
 
 @pytest.fixture(scope="module")
 def mesh():
-    """Ranks 0 and 1 hold a model together, and ranks 2 and 3 do."""
+    """Return a mesh in which ranks 0 and 1 shard one replica, and ranks 2 and 3 another."""
     from torch.distributed.device_mesh import init_device_mesh
 
     from hpctrain.transport import mpi
@@ -38,7 +38,7 @@ def mesh():
 
 
 def build(mesh=None, dtype=torch.float64, **policy):
-    """Of 7, 1 and 3 rows: no two ranks hold equal parts, and one of them nothing of a layer."""
+    """Build layers of 7, 1 and 3 rows, so that shards are uneven and one of them is empty."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 1), nn.Linear(1, 3)).to(dtype)
     if mesh is not None:
@@ -50,62 +50,62 @@ def build(mesh=None, dtype=torch.float64, **policy):
     return model
 
 
-def batch(step, mine, dtype=torch.float64):
+def batch(step, rows, dtype=torch.float64):
     random = torch.Generator().manual_seed(step)
-    inputs = torch.randn(SAMPLES, 5, generator=random, dtype=torch.float64).to(dtype)[mine]
+    inputs = torch.randn(SAMPLES, 5, generator=random, dtype=torch.float64).to(dtype)[rows]
     return inputs, inputs.sin()[:, :3]
 
 
-def square(model, step, mine):
-    inputs, targets = batch(step, mine)
+def square(model, step, rows):
+    inputs, targets = batch(step, rows)
     return (model(inputs) - targets).square().mean()
 
 
-def clipped(model, optimizer, sync, mine):
+def clipped(model, optimizer, sync, rows):
     for step in range(5):
         optimizer.zero_grad(set_to_none=step % 2 == 0)
-        square(model, step, mine).backward()
+        square(model, step, rows).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 0.3)
         optimizer.step()
 
 
-def two_passes(model, optimizer, sync, mine):
+def two_passes(model, optimizer, sync, rows):
     for step in range(4):
-        square(model, step, mine).backward()
-        square(model, step + 10, mine).backward()
+        square(model, step, rows).backward()
+        square(model, step + 10, rows).backward()
         optimizer.step()
         optimizer.zero_grad()
 
 
-def accumulated(model, optimizer, sync, mine):
+def accumulated(model, optimizer, sync, rows):
     for step in range(4):
         if sync is None:
-            square(model, step, mine).backward()
+            square(model, step, rows).backward()
         else:
             with sync.accumulate():
-                square(model, step, mine).backward()
-        square(model, step + 10, mine).backward()
+                square(model, step, rows).backward()
+        square(model, step + 10, rows).backward()
         optimizer.step()
         optimizer.zero_grad()
 
 
-def weighted(model, optimizer, sync, mine):
+def weighted(model, optimizer, sync, rows):
     """Ranks 0 to 3 take 1, 2, 6 and 3 samples."""
     cuts = [0, 1, 3, 9, 12]
     for step in range(4):
         if sync is None:
-            square(model, step, mine).backward()
+            square(model, step, rows).backward()
         else:
-            own = slice(cuts[sync.rank], cuts[sync.rank + 1])
-            sync.backward(square(model, step, own), samples=own.stop - own.start)
+            local = slice(cuts[sync.rank], cuts[sync.rank + 1])
+            sync.backward(square(model, step, local), samples=local.stop - local.start)
         optimizer.step()
         optimizer.zero_grad()
 
 
-def contrastive(model, optimizer, sync, mine):
+def contrastive(model, optimizer, sync, indices):
     """Each rank takes the loss of all ranks' rows."""
     for step in range(4):
-        rows = model(batch(step, mine)[0])
+        rows = model(batch(step, indices)[0])
         rows = sync.gather(rows) if sync else rows
         rows = rows.div_(2)
         (rows @ rows.T).logsumexp(1).mean().backward()
@@ -113,26 +113,26 @@ def contrastive(model, optimizer, sync, mine):
         optimizer.zero_grad()
 
 
-def summed(model, optimizer, sync, mine):
-    """The loss is a sum over the batch."""
+def summed(model, optimizer, sync, rows):
+    """Use a loss that is a sum over the batch."""
     for step in range(4):
-        (square(model, step, mine) * (mine.stop - mine.start)).backward()
+        (square(model, step, rows) * (rows.stop - rows.start)).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
 
 
-def in_place(model, optimizer, sync, mine):
-    """As `summed`, in a loop that divides what the model returns by a temperature."""
+def in_place(model, optimizer, sync, rows):
+    """Use a summed loss, in a loop that divides the model's output by a temperature in place."""
 
     def tempered(inputs):
         return model(inputs).div_(2)
 
     tempered.parameters = model.parameters
-    summed(tempered, optimizer, sync, mine)
+    summed(tempered, optimizer, sync, rows)
 
 
-def test_ranks_that_hold_a_model_together_draw_different_noise(comm, mesh):
+def test_ranks_that_shard_a_model_draw_different_noise(comm, mesh):
     model = build(mesh)
     with attach(model, torch.optim.SGD(model.parameters(), lr=0.1)):
         drawn = comm.allgather_bytes(str(torch.rand(3)).encode())
@@ -143,7 +143,7 @@ def test_ranks_that_hold_a_model_together_draw_different_noise(comm, mesh):
 @pytest.mark.parametrize(
     "loop", [clipped, two_passes, accumulated, weighted, in_place, contrastive, summed]
 )
-def test_it_ends_where_one_process_ends(loop, comm, mesh):
+def test_sharded_training_reaches_the_weights_of_a_single_process(loop, comm, mesh):
     alone = build()
     loop(alone, torch.optim.AdamW(alone.parameters(), lr=0.05), None, slice(0, SAMPLES))
     model = build(mesh)
@@ -154,30 +154,30 @@ def test_it_ends_where_one_process_ends(loop, comm, mesh):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
     with attach(model, optimizer, loss="sum" if loop in (summed, in_place) else "mean") as sync:
         loop(model, optimizer, sync, slice(3 * comm.rank, 3 * comm.rank + 3))
-        for mine, theirs in zip(model.parameters(), alone.parameters(), strict=True):
-            torch.testing.assert_close(mine.full_tensor(), theirs, rtol=1e-12, atol=1e-14)
+        for rows, theirs in zip(model.parameters(), alone.parameters(), strict=True):
+            torch.testing.assert_close(rows.full_tensor(), theirs, rtol=1e-12, atol=1e-14)
 
 
 def test_gradients_are_those_that_torch_has_finished(comm, mesh):
-    """Where it casts the model's outputs, its own end of a pass is queued after ours."""
+    """If torch casts the model's outputs, its end-of-backward callback is queued after ours."""
     alone, model = (
         build(dtype=torch.float32),
         build(mesh, torch.float32, output_dtype=torch.float64),
     )
     with attach(model, torch.optim.SGD(model.parameters(), lr=0.1)):
         for step in range(3):
-            for one, mine in (
+            for reference, rows in (
                 (alone, slice(0, 12)),
                 (model, slice(3 * comm.rank, 3 * comm.rank + 3)),
             ):
-                inputs, targets = batch(step, mine, torch.float32)
-                one.zero_grad()
-                (one(inputs).double() - targets).square().mean().backward()
-            for mine, theirs in zip(model.parameters(), alone.parameters(), strict=True):
-                torch.testing.assert_close(mine.grad.full_tensor(), theirs.grad)
+                inputs, targets = batch(step, rows, torch.float32)
+                reference.zero_grad()
+                (reference(inputs).double() - targets).square().mean().backward()
+            for rows, theirs in zip(model.parameters(), alone.parameters(), strict=True):
+                torch.testing.assert_close(rows.grad.full_tensor(), theirs.grad)
 
 
-def test_sparse_sums_leave_the_pairs_equal(comm, mesh):
+def test_sparse_exchange_keeps_the_pairs_equal(comm, mesh):
     model = build(mesh, torch.float32)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     exchange = Topk(gives="gradient", density=0.2, dense_below=4)
@@ -192,40 +192,46 @@ def test_sparse_sums_leave_the_pairs_equal(comm, mesh):
             loss.backward()
             optimizer.step()
             losses.append(sync.mean(float(loss.detach())))
-        whole = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
-        assert len(set(comm.allgather_bytes(whole.numpy().tobytes()))) == 1
+        full = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
+        assert len(set(comm.allgather_bytes(full.numpy().tobytes()))) == 1
     assert losses[-1] < 0.7 * losses[0]
 
 
-def test_pairs_that_meet_at_every_step_equal_one_process(comm, mesh):
+def test_pairs_that_average_at_every_step_equal_one_process(comm, mesh):
     """The mean of SGD's updates is the update by the mean gradient."""
     alone, model = build(), build(mesh)
     two_passes(alone, torch.optim.SGD(alone.parameters(), lr=0.1), None, slice(0, SAMPLES))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with reconcile(model, optimizer, Average(every=1)):
         two_passes(model, optimizer, None, slice(3 * comm.rank, 3 * comm.rank + 3))
-    for mine, theirs in zip(model.parameters(), alone.parameters(), strict=True):
-        torch.testing.assert_close(mine.full_tensor(), theirs, rtol=1e-12, atol=1e-14)
+    for rows, theirs in zip(model.parameters(), alone.parameters(), strict=True):
+        torch.testing.assert_close(rows.full_tensor(), theirs, rtol=1e-12, atol=1e-14)
 
 
 def test_pairs_are_weighted_by_the_gradient_norm_before_clipping(comm, mesh):
-    def one_step(model, mine):
-        square(model, 0, mine).backward()
+    def one_step(model, rows):
+        square(model, 0, rows).backward()
         return nn.utils.clip_grad_norm_(model.parameters(), 0.01)
 
     pairs = [build(), build()]
-    weights = [1 / one_step(one, slice(6 * n, 6 * n + 6)) for n, one in enumerate(pairs)]
+    weights = [
+        1 / one_step(reference, slice(6 * n, 6 * n + 6)) for n, reference in enumerate(pairs)
+    ]
     model = build(mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     with reconcile(model, optimizer, Average(every=1, weights="inverse_gradient_norm")):
         one_step(model, slice(3 * comm.rank, 3 * comm.rank + 3))
         optimizer.step()
-    for mine, *theirs in zip(*(one.parameters() for one in (model, *pairs)), strict=True):
-        wanted = sum(w * (p - p.grad) for w, p in zip(weights, theirs, strict=True)) / sum(weights)
-        torch.testing.assert_close(mine.full_tensor(), wanted, rtol=1e-10, atol=1e-12)
+    for rows, *theirs in zip(
+        *(reference.parameters() for reference in (model, *pairs)), strict=True
+    ):
+        expected = sum(w * (p - p.grad) for w, p in zip(weights, theirs, strict=True)) / sum(
+            weights
+        )
+        torch.testing.assert_close(rows.full_tensor(), expected, rtol=1e-10, atol=1e-12)
 
 
-def test_parameters_are_copied_only_where_replicas_meet(comm, mesh, monkeypatch):
+def test_parameters_are_copied_only_at_sync_steps(comm, mesh, monkeypatch):
     """Once to the rule and once back; the other steps touch nothing."""
     copies = []
     for name in ("refresh", "write_back"):
@@ -247,20 +253,20 @@ def test_a_pair_follows_a_leader_as_one(comm, mesh):
     model = build(mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     sync = reconcile(model, optimizer, Leader(every=4, pull=1.0))
-    found = []
+    actual = []
     for step in range(8):
         optimizer.zero_grad()
         loss = square(model, step, slice(3 * comm.rank, 3 * comm.rank + 3))
         loss.backward()
         sync.observe(loss.detach(), samples=3)
         optimizer.step()
-        whole = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
-        found.append(len(set(comm.allgather_bytes(whole.numpy().tobytes()))))
-    assert found == [2, 2, 2, 1, 2, 2, 2, 1]
+        full = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
+        actual.append(len(set(comm.allgather_bytes(full.numpy().tobytes()))))
+    assert actual == [2, 2, 2, 1, 2, 2, 2, 1]
     sync.join()
 
 
-def test_what_it_cannot_do_is_said(comm, mesh):
+def test_unsupported_settings_are_refused(comm, mesh):
     model = build(mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with attach(model, optimizer) as sync:
@@ -270,7 +276,7 @@ def test_what_it_cannot_do_is_said(comm, mesh):
             attach(build(), comm=comm)
 
 
-def fine_tuned(mine, regroups, mesh=None):
+def fine_tuned(rows, regroups, mesh=None):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3)).double()
     model[0].requires_grad_(False)
@@ -278,15 +284,15 @@ def fine_tuned(mine, regroups, mesh=None):
         from torch.distributed.fsdp import fully_shard
 
         fully_shard(model, mesh=mesh)
-    held = model[2] if regroups else model
-    optimizer = torch.optim.SGD(held.parameters(), lr=0.1, momentum=0.9)
+    module = model[2] if regroups else model
+    optimizer = torch.optim.SGD(module.parameters(), lr=0.1, momentum=0.9)
     sync = None if mesh is None else attach(model, optimizer)
     for step in range(6):
         if step == 3:
             model[0].requires_grad_(True)
             if regroups:
                 optimizer.add_param_group({"params": model[0].parameters()})
-        x = torch.randn(12, 5, generator=torch.Generator().manual_seed(step)).double()[mine]
+        x = torch.randn(12, 5, generator=torch.Generator().manual_seed(step)).double()[rows]
         optimizer.zero_grad()
         (model(x) - x.sin()[:, :3]).square().mean().backward()
         optimizer.step()
@@ -298,9 +304,9 @@ def fine_tuned(mine, regroups, mesh=None):
 @pytest.mark.parametrize("regroups", [False, True])
 def test_a_layer_that_is_unfrozen_later_is_trained(comm, mesh, regroups):
     alone = fine_tuned(slice(0, 12), regroups)
-    mine = fine_tuned(slice(3 * comm.rank, 3 * comm.rank + 3), regroups, mesh)
-    for one, other in zip(mine, alone, strict=True):
-        torch.testing.assert_close(one.full_tensor(), other, rtol=1e-12, atol=1e-14)
+    rows = fine_tuned(slice(3 * comm.rank, 3 * comm.rank + 3), regroups, mesh)
+    for reference, other in zip(rows, alone, strict=True):
+        torch.testing.assert_close(reference.full_tensor(), other, rtol=1e-12, atol=1e-14)
 
 
 EXCHANGES = {
@@ -310,21 +316,21 @@ EXCHANGES = {
 }
 
 
-def door_of(kind, model, optimizer, comm, out):
+def make_handle(kind, model, optimizer, comm, out):
     if kind == "track":
         return track(model, optimizer, comm=comm, out=out, every=1000)
     if kind == "average":
-        door = reconcile(model, optimizer, Average(every=3), comm=comm)
+        handle = reconcile(model, optimizer, Average(every=3), comm=comm)
     else:
-        door = attach(model, optimizer, EXCHANGES[kind], comm)
-    door.track(out=out, every=1000)
-    return door
+        handle = attach(model, optimizer, EXCHANGES[kind], comm)
+    handle.track(out=out, every=1000)
+    return handle
 
 
 def tracked(kind, mesh, comm, out, stop_at=None):
     model = build(mesh, torch.float32)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
-    with door_of(kind, model, optimizer, comm.duplicate(), out) as sync:
+    with make_handle(kind, model, optimizer, comm.duplicate(), out) as sync:
         for step in sync.steps(60 if kind == "average" else 12):
             inputs, targets = batch(step, slice(3 * comm.rank, 3 * comm.rank + 3), torch.float32)
             optimizer.zero_grad()
@@ -336,18 +342,18 @@ def tracked(kind, mesh, comm, out, stop_at=None):
 
 
 @pytest.mark.parametrize("kind", ["track", "topk", "average"])
-def test_a_spread_model_goes_on_with_the_same_bits(comm, mesh, kind, tmp_path_factory):
+def test_a_sharded_model_resumes_bitwise(comm, mesh, kind, tmp_path_factory):
     """Each rank saves its part; with `track` the script's own mesh is all there is."""
     folder = str(tmp_path_factory.mktemp(kind)) if comm.rank == 0 else None
     folder = comm.broadcast_json(folder)
-    whole = tracked(kind, mesh, comm, f"{folder}/whole")
+    full = tracked(kind, mesh, comm, f"{folder}/whole")
     with pytest.raises(SystemExit):
         tracked(kind, mesh, comm, f"{folder}/parts", stop_at=5)
-    assert torch.equal(tracked(kind, mesh, comm, f"{folder}/parts"), whole)
+    assert torch.equal(tracked(kind, mesh, comm, f"{folder}/parts"), full)
     state = load_model(latest(Path(folder, "parts", "checkpoints")).path)
-    found = torch.cat([placed.tensor.flatten() for placed in state.tensors.values()])
+    actual = torch.cat([placed.tensor.flatten() for placed in state.tensors.values()])
     if kind != "track" or comm.rank < 2:  # the pairs know nothing of each other
-        torch.testing.assert_close(found, whole, rtol=1e-6, atol=0)
+        torch.testing.assert_close(actual, full, rtol=1e-6, atol=0)
 
 
 def with_root_parameters(mesh):
@@ -368,20 +374,20 @@ def evaluate(model):
 
 def evaluating(kind, when, mesh, comm, out, steps):
     """Resume from `out` and train up to `steps`; return the steps taken and the final loss."""
-    (model, optimizer), taken = with_root_parameters(mesh), []
+    (model, optimizer), steps_run = with_root_parameters(mesh), []
     if when == "before the entry point":
         evaluate(model)
-    with door_of(kind, model, optimizer, comm.duplicate(), out) as sync:
+    with make_handle(kind, model, optimizer, comm.duplicate(), out) as sync:
         if when == "before the loop":
             evaluate(model)
         for step in sync.steps(steps):
             optimizer.zero_grad()
             square(model, step, slice(3 * comm.rank, 3 * comm.rank + 3)).backward()
             optimizer.step()
-            taken.append(step)
+            steps_run.append(step)
             if when == "after each step":
                 evaluate(model)
-    return taken, evaluate(model)
+    return steps_run, evaluate(model)
 
 
 @pytest.mark.parametrize("when", ["before the entry point", "before the loop", "after each step"])
@@ -398,17 +404,17 @@ def test_an_evaluation_sees_the_average_of_replicas_only_inside_its_block(comm, 
     with reconcile(model, optimizer, Average(every=100)) as sync:
         square(model, 0, slice(3 * comm.rank, 3 * comm.rank + 3)).backward()
         optimizer.step()
-        own = evaluate(model)
+        local = evaluate(model)
         with sync.average():
             averaged = evaluate(model)
         after = evaluate(model)
     assert len(set(comm.allgather_json(averaged))) == 1
-    assert (after, evaluate(model)) == (own, averaged)
-    assert own != averaged
+    assert (after, evaluate(model)) == (local, averaged)
+    assert local != averaged
 
 
 def on_device(device, kind, mesh, comm, out, steps):
-    """Goes on from what the folder holds; the steps that it took, and the model at the end."""
+    """Resume from the run directory; return the steps taken and the final parameters."""
     from torch.distributed.fsdp import fully_shard
 
     from tests.fake_gpu_spread import Linear
@@ -419,18 +425,18 @@ def on_device(device, kind, mesh, comm, out, steps):
         model = nn.Sequential(linear(5, 7), nn.Tanh(), linear(7, 3))
         fully_shard(model[0], mesh=mesh)
         fully_shard(model, mesh=mesh)
-    optimizer, taken = torch.optim.AdamW(model.parameters(), lr=0.05), []
-    with door_of(kind, model, optimizer, comm.duplicate(), out) as sync:
+    optimizer, steps_run = torch.optim.AdamW(model.parameters(), lr=0.05), []
+    with make_handle(kind, model, optimizer, comm.duplicate(), out) as sync:
         for step in sync.steps(steps):
-            mine = slice(3 * comm.rank, 3 * comm.rank + 3)
-            inputs, targets = (part.to(device) for part in batch(step, mine, torch.float32))
+            rows = slice(3 * comm.rank, 3 * comm.rank + 3)
+            inputs, targets = (part.to(device) for part in batch(step, rows, torch.float32))
             optimizer.zero_grad()
             (model(inputs) - targets).square().mean().backward()
             optimizer.step()
-            taken.append(step)
-    whole = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
-    assert whole.device.type == device
-    return taken, whole.cpu()
+            steps_run.append(step)
+    full = torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
+    assert full.device.type == device
+    return steps_run, full.cpu()
 
 
 @pytest.mark.filterwarnings("ignore:FSDP2.* returned a view")  # as all simulated results are
@@ -445,9 +451,9 @@ def test_on_a_gpu_it_resumes_and_ends_as_on_the_cpu(
     with one_gpu(monkeypatch) as gpu:
         with_spread_tensors(gpu, monkeypatch)
         on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 6)
-        taken, found = on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 9)
-    assert taken == [6, 7, 8]
-    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-6)
+        steps_run, actual = on_device("cuda", kind, mesh, comm, f"{folder}/gpu", 9)
+    assert steps_run == [6, 7, 8]
+    torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-6)
 
 
 def test_tensor_parallelism_below_fully_shard_is_refused(mesh):

@@ -1,4 +1,4 @@
-"""Dense sums in few bits as between GPUs, with Gloo in the place of NCCL."""
+"""The GPU implementation of the int4 all-reduce, with Gloo in place of NCCL."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ SHAPES = ((40, 90), (6,), (70, 11), (3,))
 
 
 @pytest.mark.ranks(2, 4)
-@pytest.mark.parametrize("per_party", [1, 2])
+@pytest.mark.parametrize("per_group", [1, 2])
 @pytest.mark.parametrize("bits", [16, 4])
-def test_what_came_in_has_arrived_or_waits(comm, bits, per_party):
+def test_every_gradient_is_delivered_or_kept_in_the_residual(comm, bits, per_group):
     flat = FlatModel(Given(SHAPES))
     buckets = make_buckets(flat.names, [p.numel() for p in flat.parameters], 4, 4000)
     reducer = NcclReducer(comm, names=["all"], backend="gloo", timeout_s=60.0)
     context = ExchangeContext(flat, comm, lambda: None)
-    parties = [range(first, first + per_party) for first in range(0, comm.size, per_party)]
-    sums = GpuFewBitSums([bits], buckets, context, reducer, parties)
+    groups = [range(first, first + per_group) for first in range(0, comm.size, per_group)]
+    sums = GpuFewBitSums([bits], buckets, context, reducer, groups)
     given_P = torch.zeros(flat.n_params)
     arrived_P, random = given_P.clone(), torch.Generator().manual_seed(comm.rank)
     for step in range(9):

@@ -1,4 +1,4 @@
-"""Horovod on some of the ranks: its process sets, and whole runs beside those through MPI."""
+"""Horovod process sets on subsets of the ranks, and complete runs compared with MPI."""
 
 from __future__ import annotations
 
@@ -74,9 +74,9 @@ def step_values(folder: Path, key: str) -> list[Any]:
 def test_horovod_equals_mpi_to_rounding_and_resumes_bitwise(case, comm, rank_tmp_path):
     node_of, tables = CASES[case]
     comm, tree = on_nodes(comm, node_of), through("horovod", BASE | tables)
-    whole = train(comm, tree, rank_tmp_path / "horovod")
+    uninterrupted = train(comm, tree, rank_tmp_path / "horovod")
     by_mpi = train(comm, through("mpi", tree), rank_tmp_path / "mpi")
-    difference = float((whole - by_mpi).abs().max())
+    difference = float((uninterrupted - by_mpi).abs().max())
     print(f"{case}: largest difference {difference:.3g}")
     assert difference < 1e-6
     assert all(step_values(rank_tmp_path / "horovod", "horovod_allreduces"))
@@ -86,7 +86,7 @@ def test_horovod_equals_mpi_to_rounding_and_resumes_bitwise(case, comm, rank_tmp
         assert noise[0] == noise[1]
         assert any(noise[0])
     train(comm, tree | {"train": {"steps": 6}}, rank_tmp_path / "parts")
-    assert torch.equal(train(comm, tree, rank_tmp_path / "parts", "auto"), whole)
+    assert torch.equal(train(comm, tree, rank_tmp_path / "parts", "auto"), uninterrupted)
 
 
 def test_a_run_resumes_with_other_process_sets(comm, rank_tmp_path):
@@ -108,7 +108,7 @@ def test_asynchronous_replicas_end_together(comm, rank_tmp_path):
 
 
 @pytest.mark.parametrize("wire_dtype", ["native", "float16"])
-def test_sets_make_different_numbers_of_sums(wire_dtype, comm):
+def test_sets_run_different_numbers_of_allreduces(wire_dtype, comm):
     add_process_sets(comm, PAIRS, 60.0)
     pair = PAIRS[comm.rank]
     reducer = HorovodReducer(comm.split_by(PAIRS), names=["a"], wire_dtype=wire_dtype)
@@ -120,7 +120,7 @@ def test_sets_make_different_numbers_of_sums(wire_dtype, comm):
     reducer.close()
 
 
-def test_a_large_sum_in_a_set_is_a_ring(comm):
+def test_a_large_allreduce_in_a_set_is_a_ring(comm):
     """A ring begins the sum of each third at another rank, which shows in the rounding."""
     if not comm.algorithm.startswith("ring"):
         pytest.skip(f"the all-reduce here is: {comm.algorithm}")

@@ -1,3 +1,5 @@
+"""The MPI, Horovod and torch.distributed gradient reducers under a real MPI."""
+
 from __future__ import annotations
 
 import importlib.util
@@ -45,22 +47,22 @@ def test_contract(check: Callable[..., None], make: reducers.Make, comm: Communi
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("make", [MpiReducer, make_gloo], ids=["mpi", "gloo"])
-def test_parts_of_sums(make: reducers.Make, comm: Communicator) -> None:
+def test_reduce_scatter(make: reducers.Make, comm: Communicator) -> None:
     reducers.a_rank_may_get_its_part_alone(comm, make)
 
 
 @pytest.mark.ranks(2, limit_s=30)
-def test_a_sum_waits_for_no_rank_that_is_elsewhere(
+def test_starting_an_allreduce_does_not_block_on_a_busy_rank(
     comm: Communicator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first one of NCCL returns when all ranks have made it. Here one has no samples."""
-    meeting, met, all_reduce = comm.duplicate(), set(), torch.distributed.all_reduce
+    """NCCL's first all-reduce blocks until all ranks call it. Here one has no samples."""
+    barrier_comm, met, all_reduce = comm.duplicate(), set(), torch.distributed.all_reduce
 
-    def connects(*args: Any, group: Any = None, **more: Any) -> Any:
+    def connects(*args: Any, group: Any = None, **kwargs: Any) -> Any:
         if group not in met:
             met.add(group)
-            meeting.barrier()  # as ncclCommInitRank
-        return all_reduce(*args, group=group, **more)
+            barrier_comm.barrier()  # as ncclCommInitRank
+        return all_reduce(*args, group=group, **kwargs)
 
     monkeypatch.setattr(torch.distributed, "all_reduce", connects)
     first, second = (make_gloo(comm, names=["a"]) for _ in range(2))
@@ -111,7 +113,7 @@ def test_half_precision(wire_dtype: str, make: reducers.Make, comm: Communicator
 
 
 @all_sizes
-def test_closing_with_buckets_under_way_does_not_hang(comm: Communicator) -> None:
+def test_closing_with_buckets_in_flight_does_not_hang(comm: Communicator) -> None:
     reducers.closing_with_buckets_under_way_does_not_hang(comm, MpiReducer)
 
 
@@ -171,7 +173,7 @@ def test_horovod_refuses_ranks_without_a_process_set(comm: Communicator) -> None
 
 @needs_horovod
 @pytest.mark.ranks(2)
-def test_horovod_keeps_the_users_fusion_and_says_so(
+def test_horovod_keeps_and_reports_the_users_fusion_setting(
     comm: Communicator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOROVOD_FUSION_THRESHOLD", "1048576")
@@ -198,27 +200,27 @@ def test_a_missing_horovod_names_the_remedies(
 
 
 @pytest.mark.ranks(2)
-def test_auto_takes_horovod_where_it_is_and_mpi_where_it_is_not(
+def test_auto_selects_horovod_if_installed_and_mpi_otherwise(
     comm: Communicator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     part = comm.split(0, -comm.rank)
     assert part is not None
-    there = importlib.util.find_spec("horovod") is not None
+    installed = importlib.util.find_spec("horovod") is not None
 
     def names() -> list[str]:
-        made = [
+        created = [
             make_reducer("auto", "native", ["a"], comm, torch.device("cpu"), 60.0),
             make_reducer("auto", "bfloat16", ["a"], comm, torch.device("cpu"), 60.0),
             # Horovod knows the ranks in the launcher's order only.
             make_reducer("auto", "native", ["a"], part, torch.device("cpu"), 60.0),
         ]
-        for reducer in made:
+        for reducer in created:
             assert reducer is not None
             reducers.reduce_step(reducer, [torch.ones(5)])
             reducer.close()
-        return [reducer.name for reducer in made if reducer is not None]
+        return [reducer.name for reducer in created if reducer is not None]
 
-    assert names() == ["horovod" if there else "mpi", "mpi", "mpi"]
+    assert names() == ["horovod" if installed else "mpi", "mpi", "mpi"]
     if comm.rank == 1:  # the others must follow
         monkeypatch.setitem(sys.modules, "horovod", None)
     assert names() == ["mpi", "mpi", "mpi"]

@@ -1,4 +1,4 @@
-"""What commit 33bdb2e documents and left behind, under the launcher."""
+"""The programs and run directories of commit 33bdb2e still work under MPI."""
 
 from __future__ import annotations
 
@@ -19,20 +19,22 @@ RELEASED = Path(__file__).parents[1] / "released"
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("name", ["attached", "loops", "measured", "trained"])
-def test_a_program_of_then_runs(comm, rank_tmp_path, monkeypatch, name):
+def test_a_released_example_program_runs(comm, rank_tmp_path, monkeypatch, name):
     monkeypatch.chdir(rank_tmp_path)
     runpy.run_path(str(RELEASED / "programs" / f"{name}.py.txt"))
 
 
-def test_a_run_of_then_goes_on_with_equal_losses(comm, rank_tmp_path):
+def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):
     run = rank_tmp_path / "run"
     if comm.rank == 0:
         shutil.copytree(RELEASED / "dense-sgd", run)
     comm.barrier()
     run_on(World(comm), load(run / "config.toml"), Options(out=run, resume="auto"))
     comm.barrier()
-    kept = json.loads((RELEASED / "expected.json").read_text())["runs"]["dense-sgd"]
-    expected = kept["losses"]["2"]
-    found = {f"step {step}": loss for step, loss in losses(run).items() if step > kept["stopped"]}
-    assert found == pytest.approx({key: expected[key] for key in found}, rel=1e-9, abs=0)
-    assert len(found) == 10
+    released = json.loads((RELEASED / "expected.json").read_text())["runs"]["dense-sgd"]
+    expected = released["losses"]["2"]
+    actual = {
+        f"step {step}": loss for step, loss in losses(run).items() if step > released["stopped"]
+    }
+    assert actual == pytest.approx({key: expected[key] for key in actual}, rel=1e-9, abs=0)
+    assert len(actual) == 10

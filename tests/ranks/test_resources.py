@@ -21,21 +21,21 @@ def free_unused() -> set[resource_cleanup.Key]:
 @pytest.mark.ranks(2)
 def test_only_what_no_rank_can_use_is_freed(comm):
     before = free_unused()
-    held, unmatched = comm.duplicate(), comm.duplicate()
+    retained, unmatched = comm.duplicate(), comm.duplicate()
     mailbox, view = comm.mailbox(), comm.node().window(8).slices[0][2:]
     view[:] = 7
     mailbox.post(1 - comm.rank, np.zeros(3))
     if comm.rank == 0:
         sending = unmatched.isend(np.zeros(1), 1)
         sending.wait()
-        del held, view
+        del retained, view
     keys = {"unmatched": unmatched._resource.key, "node": comm.node()._resource.key}
     del mailbox, unmatched
     assert len(free_unused() - before - {keys["node"]}) == 3
     assert comm.mailbox().drain() == []
     if comm.rank == 1:
         assert view.tolist() == [7] * 6
-        del held, view
+        del retained, view
     assert free_unused() - before - {keys["node"]} == {keys["unmatched"]}
 
 

@@ -1,3 +1,5 @@
+"""MPI initialization: the all-reduce algorithm, library details and shared-memory checks."""
+
 from __future__ import annotations
 
 import itertools
@@ -35,14 +37,14 @@ def test_big_all_reduces_run_a_ring_and_small_ones_do_not(comm: Communicator) ->
         pytest.skip(f"the all-reduce is not hpctrain's choice here: {mpi.facts()['allreduce']}")
     at = RING_FROM_BYTES // 4
     for length, is_ring in ((1000, False), (at - 1, False), (at, True), (3 * at + 5, True)):
-        mine = gaussian(comm.rank, length)
-        comm.allreduce(mine)
+        local = gaussian(comm.rank, length)
+        comm.allreduce(local)
         expected = ring_sum([gaussian(rank, length) for rank in range(comm.size)])
-        assert np.array_equal(mine, expected) == is_ring
+        assert np.array_equal(local, expected) == is_ring
 
 
 @pytest.mark.ranks(1, 2)
-def test_facts(comm: Communicator) -> None:
+def test_mpi_info_describes_the_library(comm: Communicator) -> None:
     facts = mpi.facts()
     assert facts["mpi_thread_level"] == "multiple"
     assert facts["allreduce"] == comm.algorithm

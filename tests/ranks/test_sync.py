@@ -1,4 +1,4 @@
-"""Every rule over MPI against its textbook recursion; whole runs, asynchronous ones too."""
+"""Every synchronization method over MPI against its textbook recursion, and complete runs."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_asynchronous_runs_end_together(rule, comm, rank_tmp_path):
 
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("rule", ASYNCHRONOUS, ids=lambda rule: rule["kind"])
-def test_replicas_of_two_ranks_at_their_own_pace(rule, comm, rank_tmp_path):
+def test_asynchronous_replicas_of_two_ranks(rule, comm, rank_tmp_path):
     exchange = {"kind": "dense", "scope": "group", "dense_backend": "mpi"}
     tree = under(rule, exchange=exchange, topology={"groups": "size:2"}, train={"steps": 120})
     outcome = run_on(World(comm), from_mapping(tree), Options(out=rank_tmp_path / "run"))

@@ -53,10 +53,10 @@ def test_resume_is_bitwise_whatever_the_delays(comm, rank_tmp_path, backend):
         "lr": {"base": 0.1},
         "train": {"steps": 14},
     }
-    whole = run(comm, tree, rank_tmp_path / "whole")
+    uninterrupted = run(comm, tree, rank_tmp_path / "whole")
     run(comm, tree | {"train": {"steps": 6}}, rank_tmp_path / "parts")
     parts = run(comm, tree, rank_tmp_path / "parts", resume="auto")
-    assert parts == whole
+    assert parts == uninterrupted
     names = ("replicated.safetensors", f"rank-{comm.rank:05d}.safetensors")
     for name in names:
         files = [rank_tmp_path / r / "checkpoints/step-00000014" / name for r in ("whole", "parts")]

@@ -1,3 +1,5 @@
+"""The stall watchdog under a real MPI: it names missing ranks and aborts long stalls."""
+
 from __future__ import annotations
 
 import os
@@ -25,7 +27,7 @@ def watch(
     also: Callable[[str], object] = lambda message: None,
     start: Callable[[], str] | None = None,
 ) -> tuple[Watchdog, list[str], list[int]]:
-    """A watchdog, what it says (`also` hears it too) and the codes with which it ends all ranks."""
+    """Return a watchdog, its messages (also passed to `also`) and the codes it aborts with."""
     messages: list[str] = []
     codes: list[int] = []
 
@@ -44,13 +46,13 @@ def watch(
 @pytest.mark.parametrize("missing", [0, 1])
 def test_the_missing_rank_is_named(missing: int, comm: Communicator, rank_tmp_path: Path) -> None:
     """By rank 0, also when it is rank 0 that all others wait for."""
-    told = rank_tmp_path / "told"
+    marker = rank_tmp_path / "told"
     dog, messages, codes = watch(
-        comm, also=lambda message: told.touch() if "wait for 1" in message else None
+        comm, also=lambda message: marker.touch() if "wait for 1" in message else None
     )
     if comm.rank == missing:
         dog.beat(7, "compute")
-        wait_until(told.exists)  # nobody else can tell: all others wait for this rank
+        wait_until(marker.exists)  # nobody else can tell: all others wait for this rank
     else:
         dog.beat(7, "exchange", 1)
     comm.barrier()
@@ -82,7 +84,7 @@ def test_a_long_stall_ends_all_ranks(comm: Communicator) -> None:
 
 
 @pytest.mark.ranks(2, 4)
-def test_a_moving_run_is_left_alone(comm: Communicator) -> None:
+def test_a_progressing_run_is_not_reported(comm: Communicator) -> None:
     """In one of five tries: a busy machine may make every rank stand still for half a second."""
     for _ in range(5):
         dog, messages, codes = watch(comm, abort_s=1.0)
@@ -99,7 +101,7 @@ def test_a_moving_run_is_left_alone(comm: Communicator) -> None:
 
 
 @pytest.mark.ranks(2)
-def test_other_ranks_speak_when_rank_0_is_frozen(comm: Communicator) -> None:
+def test_other_ranks_report_when_rank_0_is_frozen(comm: Communicator) -> None:
     """Rank 0's watchdog thread is silenced, as in a process that was stopped."""
     dog, messages, codes = watch(comm, abort_s=1.5)
     dog.beat(4, "exchange")

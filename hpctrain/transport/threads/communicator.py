@@ -209,13 +209,13 @@ class ThreadCommunicator(SharedVerbs):
                     self.topology.subset(members),
                     tuple(self._group.world_ranks[rank] for rank in members),
                 )
-                placement.update({rank: (group, place) for place, rank in enumerate(members)})
+                placement.update({rank: (group, index) for index, rank in enumerate(members)})
             return placement
 
-        index = self.meet("split", (color, key), make_groups).get(self.rank)
-        if index is None:
+        assignment = self.meet("split", (color, key), make_groups).get(self.rank)
+        if assignment is None:
             return None
-        group, rank = index
+        group, rank = assignment
         return ThreadCommunicator(group, rank, self.ledger)
 
     def window(self, nbytes: int) -> SharedWindow:

@@ -29,7 +29,7 @@ VERSIONS = {"hpctrain": "0.1.0", "python": "3.11.7", "torch": "2.6.0", "horovod"
 
 
 def mpi(rank: int, size: int, **changes: Any) -> Mpi:
-    said = {
+    defaults = {
         "library": OPEN_MPI,
         "standard": "3.1",
         "thread_level": "multiple",
@@ -38,17 +38,17 @@ def mpi(rank: int, size: int, **changes: Any) -> Mpi:
         "loaded": "/lib/libmpi.so.40",
         "transports": ["ucx"],
     }
-    return Mpi(rank=rank, size=size, **{**said, **changes})
+    return Mpi(rank=rank, size=size, **{**defaults, **changes})
 
 
 def disk(folder: str = "/tmp", **changes: Any) -> Space:
-    made = {"type": "ext4", "free_bytes": 1 << 36, "total_bytes": 1 << 37, "writable": True}
-    return Space(folder=folder, **{**made, **changes})
+    defaults = {"type": "ext4", "free_bytes": 1 << 36, "total_bytes": 1 << 37, "writable": True}
+    return Space(folder=folder, **{**defaults, **changes})
 
 
 def facts(rank: int, size: int = 1, **changes: Any) -> Facts:
     """One healthy rank of `size`, two to a node, each bound to a core of its own."""
-    made: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "host": f"n{rank // 2}",
         "launcher": "Open MPI's mpirun",
         "launcher_family": "openmpi",
@@ -67,66 +67,66 @@ def facts(rank: int, size: int = 1, **changes: Any) -> Facts:
         "shared_memory": disk("/dev/shm", type="tmpfs"),
         "mpi": mpi(rank, size),
     }
-    return Facts(rank=rank, **{**made, **changes})
+    return Facts(rank=rank, **{**defaults, **changes})
 
 
 def pair(**of_rank_1: Any) -> list[Facts]:
     return [facts(0, 2), facts(1, 2, **of_rank_1)]
 
 
-def look(ranks: list[Facts], node_of: list[int] | None = None) -> list[Finding]:
-    """All findings but the good ones and the constant note on GPUs."""
+def diagnose(ranks: list[Facts], node_of: list[int] | None = None) -> list[Finding]:
+    """Return all findings, except those that are ok and the constant note on GPUs."""
     labels = node_of or [rank.rank // 2 for rank in ranks]
     topology = Topology.from_labels(labels, [rank.host for rank in ranks])
     quiet = ("ok",)
-    found = [one for one in judge(ranks, topology) if one.level not in quiet]
-    return [one for one in found if (one.check, one.level) != ("gpus", "note")]
+    findings = [entry for entry in judge(ranks, topology) if entry.level not in quiet]
+    return [entry for entry in findings if (entry.check, entry.level) != ("gpus", "note")]
 
 
 def only(findings: list[Finding], check: str) -> Finding:
-    assert [one.check for one in findings] == [check], findings
+    assert [entry.check for entry in findings] == [check], findings
     return findings[0]
 
 
-def test_healthy_ranks_give_nothing_to_remark() -> None:
-    assert look([facts(rank, 4) for rank in range(4)]) == []
+def test_healthy_ranks_give_no_warnings() -> None:
+    assert diagnose([facts(rank, 4) for rank in range(4)]) == []
 
 
-def test_words() -> None:
+def test_ranks_and_ranges_are_formatted() -> None:
     assert fold([0, 1, 2, 5, 7, 8]) == "0-2, 5, 7-8"
     assert (name_ranks([3]), name_ranks([0, 1])) == ("rank 3", "ranks 0-1")
     assert worst([]) == "ok"
     assert worst([Finding("a", "warning", ""), Finding("b", "note", "")]) == "warning"
 
 
-def test_facts_survive_the_journey() -> None:
-    there = facts(1, 2, allocation=Allocation(scheduler="PBS", job="5[0].x", seconds_left=1.5))
-    assert Facts.model_validate(json.loads(json.dumps(there.model_dump()))) == there
+def test_facts_survive_serialization() -> None:
+    original = facts(1, 2, allocation=Allocation(scheduler="PBS", job="5[0].x", seconds_left=1.5))
+    assert Facts.model_validate(json.loads(json.dumps(original.model_dump()))) == original
 
 
 def test_a_rank_with_another_torch_is_named() -> None:
     ranks = [facts(rank, 4) for rank in range(3)]
     ranks.append(facts(3, 4, versions={**VERSIONS, "torch": "2.5.1"}))
-    found = only(look(ranks), "versions")
-    assert found.level == "fault"
-    assert found.text == "torch: rank 3 on n1 has 2.5.1; ranks 0-2 have 2.6.0"
+    result = only(diagnose(ranks), "versions")
+    assert result.level == "fault"
+    assert result.text == "torch: rank 3 on n1 has 2.5.1; ranks 0-2 have 2.6.0"
 
 
 def test_other_differences() -> None:
     other = pair(versions={**VERSIONS, "horovod": None})
-    assert only(look(other), "versions").text.endswith("rank 1 on n0 has none")
-    library = only(look(pair(mpi=mpi(1, 2, library="Open MPI v4.1.4, x"))), "versions")
+    assert only(diagnose(other), "versions").text.endswith("rank 1 on n0 has none")
+    library = only(diagnose(pair(mpi=mpi(1, 2, library="Open MPI v4.1.4, x"))), "versions")
     assert library.values["what"] == "MPI library"
-    assert only(look(pair(processor="an older one")), "processors").level == "note"
+    assert only(diagnose(pair(processor="an older one")), "processors").level == "note"
 
 
 def test_launcher_and_mpi() -> None:
-    assert only(look([facts(0, 1, launcher_size=4)]), "launcher").level == "warning"
+    assert only(diagnose([facts(0, 1, launcher_size=4)]), "launcher").level == "warning"
     alone = facts(0, launcher_family="none", mpi=None, launcher_size=1)
-    assert "mpirun" in only(look([alone]), "launcher").fix
+    assert "mpirun" in only(diagnose([alone]), "launcher").fix
     broken = alone.model_copy(update={"probe": Probe(problems={"mpi": "no libmpi"})})
-    assert [one.check for one in look([broken])] == ["launcher", "mpi"]
-    level = only(look(pair(mpi=mpi(1, 2, thread_level="funneled"))), "thread_level")
+    assert [entry.check for entry in diagnose([broken])] == ["launcher", "mpi"]
+    level = only(diagnose(pair(mpi=mpi(1, 2, thread_level="funneled"))), "thread_level")
     assert "rank 1" in level.text
 
 
@@ -146,12 +146,12 @@ def test_families(text: str, family: str | None) -> None:
 
 
 def test_a_node_without_numba_is_named() -> None:
-    assert look([facts(0, probe=Probe(numba={"version": "0.60.0"}))]) == []
+    assert diagnose([facts(0, probe=Probe(numba={"version": "0.60.0"}))]) == []
     missing = Probe(numba={"problem": "numba is not installed here"})
-    found = only(look(pair(probe=missing)), "numba")
-    assert (found.level, "pip install --upgrade numba" in found.fix) == ("warning", True)
-    assert found.text.startswith("rank 1 on n0: numba is not installed here; without it 4-bit")
-    assert "signal 11" in only(look(pair(probe=read(("numba",), "", -11, ""))), "numba").text
+    result = only(diagnose(pair(probe=missing)), "numba")
+    assert (result.level, "pip install --upgrade numba" in result.fix) == ("warning", True)
+    assert result.text.startswith("rank 1 on n0: numba is not installed here; without it 4-bit")
+    assert "signal 11" in only(diagnose(pair(probe=read(("numba",), "", -11, ""))), "numba").text
 
 
 def test_horovod() -> None:
@@ -159,75 +159,75 @@ def test_horovod() -> None:
         "version": "0.28.1", "mpi": True, "nccl": False, "gloo": False,
         "dtypes": ["float", "half"], "mpi_library": "/lib/libmpi.so.12",
     }  # fmt: skip
-    found = only(look([facts(0, probe=Probe(horovod=features))]), "horovod")
-    assert found.level == "fault"
-    assert "built for /lib/libmpi.so.12" in found.text
+    result = only(diagnose([facts(0, probe=Probe(horovod=features))]), "horovod")
+    assert result.level == "fault"
+    assert "built for /lib/libmpi.so.12" in result.text
     features["mpi_library"] = "/other/libmpi.so.40"
-    assert look([facts(0, probe=Probe(horovod=features))]) == []
-    missing = only(look([facts(0, versions={**VERSIONS, "horovod": None})]), "horovod")
+    assert diagnose([facts(0, probe=Probe(horovod=features))]) == []
+    missing = only(diagnose([facts(0, versions={**VERSIONS, "horovod": None})]), "horovod")
     assert (missing.level, "hpctrain horovod" in missing.fix) == ("note", True)
     crashed = read(("torch", "horovod"), '{"stage":"torch","found":{},"problem":null}\n', -11, "")
-    assert "signal 11" in only(look([facts(0, probe=crashed)][:1]), "horovod").text
+    assert "signal 11" in only(diagnose([facts(0, probe=crashed)][:1]), "horovod").text
 
 
-def test_what_a_probe_says() -> None:
+def test_probe_output_is_parsed() -> None:
     noise = 'hello\n{"stage": "torch", "found": null, "problem": "ImportError: libcuda"}\n[1]\n'
-    found = read(("torch", "horovod", "mpi"), noise, 1, "Traceback\nboom")
-    assert found.problems["torch"] == "ImportError: libcuda"
-    assert found.problems["horovod"].endswith("boom")
-    assert found.problems["mpi"] == "not tried, as horovod failed"
+    result = read(("torch", "horovod", "mpi"), noise, 1, "Traceback\nboom")
+    assert result.problems["torch"] == "ImportError: libcuda"
+    assert result.problems["horovod"].endswith("boom")
+    assert result.problems["mpi"] == "not tried, as horovod failed"
     assert "60 s" in read(("mpi",), "", None, "").problems["mpi"]
 
 
 def test_cores() -> None:
-    pinned = only(look(pair(cores=[0])), "cores")
+    pinned = only(diagnose(pair(cores=[0])), "cores")
     assert pinned.text == "ranks 0-1 on n0: all 2 bound to core 0 with 2 threads in all"
     wide = [facts(rank, 2, cores=[0, 1], omp_threads=2) for rank in range(2)]
-    assert "2 ranks x 2 thread(s) on the 2 cores of n0" in only(look(wide), "cores").text
+    assert "2 ranks x 2 thread(s) on the 2 cores of n0" in only(diagnose(wide), "cores").text
     apart = [facts(rank, 2, cores=[2 * rank, 2 * rank + 1], omp_threads=2) for rank in range(2)]
-    assert look(apart) == []
+    assert diagnose(apart) == []
     many = [facts(rank, 20, cores=[0], omp_threads=2) for rank in range(20)]
-    assert look(many)[-1].text == "the same on 6 more nodes"
+    assert diagnose(many)[-1].text == "the same on 6 more nodes"
 
 
-def gpu(*seen: str, visible: str | None = None) -> Gpus:
-    return Gpus(devices=["nvidia0"], torch_count=len(seen), seen=list(seen), visible=visible)
+def gpu(*gpu_ids: str, visible: str | None = None) -> Gpus:
+    return Gpus(devices=["nvidia0"], torch_count=len(gpu_ids), seen=list(gpu_ids), visible=visible)
 
 
 def test_gpus() -> None:
-    assert look([facts(rank, 2, gpus=gpu("GPU-0", "GPU-1")) for rank in range(2)]) == []
+    assert diagnose([facts(rank, 2, gpus=gpu("GPU-0", "GPU-1")) for rank in range(2)]) == []
     bound = [gpu("MIG-a", visible="CUDA_VISIBLE_DEVICES=MIG-a"), gpu("MIG-b")]
-    assert look([facts(rank, 2, gpus=bound[rank]) for rank in range(2)]) == []
+    assert diagnose([facts(rank, 2, gpus=bound[rank]) for rank in range(2)]) == []
     shared = [
         facts(rank, 2, gpus=gpu("GPU-0", visible="CUDA_VISIBLE_DEVICES=0")) for rank in (0, 1)
     ]
-    found = only(look(shared), "gpus")
-    assert found.level == "fault"
-    assert "rank 1 would have no GPU of their own (n0: 2 ranks, 1 GPU(s)" in found.text
-    assert look(shared, [0, 1])[0].check == "nodes"  # on two nodes: each has its own GPU-0
+    result = only(diagnose(shared), "gpus")
+    assert result.level == "fault"
+    assert "rank 1 would have no GPU of their own (n0: 2 ranks, 1 GPU(s)" in result.text
+    assert diagnose(shared, [0, 1])[0].check == "nodes"  # on two nodes: each has its own GPU-0
     lacking = [facts(0, 2, gpus=gpu("GPU-0")), facts(1, 2)]
-    assert "rank 1 see no GPU" in only(look(lacking), "gpus").text
+    assert "rank 1 see no GPU" in only(diagnose(lacking), "gpus").text
     boxed = facts(0, gpus=gpu(), container=Container(kind="apptainer", image="/x.sif"))
-    assert "--nv" in only(look([boxed]), "gpus").fix
+    assert "--nv" in only(diagnose([boxed]), "gpus").fix
 
 
 def test_a_gpu_at_other_cores_than_its_rank() -> None:
     near = [list(range(16)), list(range(16, 32))]
     both = Gpus(devices=["nvidia0"], torch_count=2, seen=["GPU-0", "GPU-1"], near=near)
     good = [facts(0, 2, gpus=both, cores=[0, 1]), facts(1, 2, gpus=both, cores=[16, 17])]
-    assert look(good) == []
+    assert diagnose(good) == []
     crossed = [facts(0, 2, gpus=both, cores=[0, 1]), facts(1, 2, gpus=both, cores=[2, 3])]
-    found = only(look(crossed), "gpus")
-    assert found.level == "warning"
-    assert "rank 1 on n0: cores 2-3, GPU at 16-31" in found.text
+    result = only(diagnose(crossed), "gpus")
+    assert result.level == "warning"
+    assert "rank 1 on n0: cores 2-3, GPU at 16-31" in result.text
 
 
 def test_intel_gpus_are_named_as_training_names_them() -> None:
     torch = {"version": "2.6.0+xpu", "cuda": None, "hip": None, "xpu": True, "nccl": False}
-    found = only(look(pair(probe=Probe(torch=torch))), "gpus")
-    assert found.text.startswith("n0: Intel GPUs, and hpctrain trains on those of NVIDIA and AMD")
-    assert 'set train.device = "cpu"' in found.fix
-    assert only(look(pair(gpus=Gpus(devices=["dri/renderD128"]))), "gpus").text == found.text
+    result = only(diagnose(pair(probe=Probe(torch=torch))), "gpus")
+    assert result.text.startswith("n0: Intel GPUs, and hpctrain trains on those of NVIDIA and AMD")
+    assert 'set train.device = "cpu"' in result.fix
+    assert only(diagnose(pair(gpus=Gpus(devices=["dri/renderD128"]))), "gpus").text == result.text
 
 
 def test_slow_gpus_are_named() -> None:
@@ -247,7 +247,7 @@ def test_slow_gpus_are_named() -> None:
 
 
 @pytest.mark.parametrize(("network", "level"), [("TCP", "note"), ("IB", "ok")])
-def test_sums_of_gpus_over_tcp_are_named(network, level) -> None:
+def test_gpu_allreduce_over_tcp_is_noted(network, level) -> None:
     speeds = [GpuSpeed(r, f"n{r}", "H100", 700.0, 5.0, {"cross": 2.0}, network) for r in range(2)]
     _, sums = gpu_speed.check(speeds, [facts(rank, 2) for rank in range(2)])
     assert sums.text.startswith(f"between nodes over {network} 2 GB/s")
@@ -255,54 +255,57 @@ def test_sums_of_gpus_over_tcp_are_named(network, level) -> None:
 
 
 def test_nodes() -> None:
-    uneven = only(look([facts(rank, 3) for rank in range(3)]), "nodes")
+    uneven = only(diagnose([facts(rank, 3) for rank in range(3)]), "nodes")
     assert "between 1 and 2" in uneven.text
     twins = [facts(0, 2), facts(1, 2, boot_id="another")]
-    assert only(look(twins, [0, 1]), "nodes").text == "2 nodes call themselves n0"
-    split = only(look(pair(), [0, 1]), "nodes")
+    assert only(diagnose(twins, [0, 1]), "nodes").text == "2 nodes have the host name n0"
+    split = only(diagnose(pair(), [0, 1]), "nodes")
     assert "--sharens" in split.fix
     half = [facts(0, 2, allocation=Allocation(scheduler="PBS", job="1", nodes=4, seconds_left=1e4))]
     assert (
-        "the job has 4 nodes, the ranks run on 1" in only(look([*half, facts(1, 2)]), "nodes").text
+        "the job has 4 nodes, the ranks run on 1"
+        in only(diagnose([*half, facts(1, 2)]), "nodes").text
     )
 
 
 def test_node_local_limits_and_folders() -> None:
     rdma = pair(fabric=["infiniband/mlx5_0"], memlock_bytes=8 << 20)
-    assert "rank 1: at most 8 MiB of locked memory" in only(look(rdma), "limits").text
-    assert "--rlimits CORE,CPU,MEMLOCK" in only(look(rdma), "limits").fix
-    assert only(look(pair(open_files=256)), "limits").level == "warning"
+    assert "rank 1: at most 8 MiB of locked memory" in only(diagnose(rdma), "limits").text
+    assert "--rlimits CORE,CPU,MEMLOCK" in only(diagnose(rdma), "limits").fix
+    assert only(diagnose(pair(open_files=256)), "limits").level == "warning"
     full = facts(0, temporary=disk(free_bytes=1000))
-    assert "/tmp on n0: 1,000 B free" in only(look([full]), "temporary").text
-    assert "lustre" in only(look([facts(0, temporary=disk(type="lustre"))]), "temporary").text
-    assert "at most 75" in only(look(pair(tmpdir_letters=76)), "temporary").text
-    assert look(pair(tmpdir_letters=75)) == []
+    assert "/tmp on n0: 1,000 B free" in only(diagnose([full]), "temporary").text
+    assert "lustre" in only(diagnose([facts(0, temporary=disk(type="lustre"))]), "temporary").text
+    assert "at most 75" in only(diagnose(pair(tmpdir_letters=76)), "temporary").text
+    assert diagnose(pair(tmpdir_letters=75)) == []
     docker = facts(0, shared_memory=disk("/dev/shm", free_bytes=64 << 20))
-    assert "--shm-size" in only(look([docker]), "shared_memory").fix
+    assert "--shm-size" in only(diagnose([docker]), "shared_memory").fix
 
 
-def test_unknown_facts_are_told() -> None:
-    found = only(look(pair(unknown={"cores": "OSError: gone"}, cores=None)), "unknown")
-    assert found.text == "cores is unknown (rank 1): OSError: gone"
+def test_unknown_facts_are_reported() -> None:
+    result = only(diagnose(pair(unknown={"cores": "OSError: gone"}, cores=None)), "unknown")
+    assert result.text == "cores is unknown (rank 1): OSError: gone"
 
 
 def test_containers() -> None:
     box = Container(kind="apptainer", image="/img/a.sif", labels={"org.hpctrain.mpi": "mpich"})
-    assert "made for mpich" in only(look([facts(0, container=box)]), "container").text
-    outside = only(look(pair(container=box)), "container")
+    assert "made for mpich" in only(diagnose([facts(0, container=box)]), "container").text
+    outside = only(diagnose(pair(container=box)), "container")
     assert (outside.level, outside.text[:6]) == ("fault", "rank 0")
     other = box.model_copy(update={"image": "/img/b.sif", "labels": {}})
     two = [facts(0, 2, container=box), facts(1, 2, container=other)]
-    assert "different images" in only(look(two), "container").text
+    assert "different images" in only(diagnose(two), "container").text
     apart = pair(user_namespace="user:[2]")
-    assert "--sharens" in only(look(apart), "namespaces").fix
-    told = [one.model_copy(update={"settings": {"UCX_TLS": "^cma,posix"}}) for one in apart]
-    assert only(look(told), "namespaces").level == "note"
+    assert "--sharens" in only(diagnose(apart), "namespaces").fix
+    configured = [
+        entry.model_copy(update={"settings": {"UCX_TLS": "^cma,posix"}}) for entry in apart
+    ]
+    assert only(diagnose(configured), "namespaces").level == "note"
     leak = facts(0, container=other, user_site="/home/a/.local/lib")
-    assert "PYTHONNOUSERSITE" in only(look([leak]), "user_packages").fix
+    assert "PYTHONNOUSERSITE" in only(diagnose([leak]), "user_packages").fix
 
 
-def test_switches_are_told_under_slurm_only() -> None:
+def test_switches_are_reported_under_slurm_only() -> None:
     def ranks(address: str) -> list[Facts]:
         return [
             facts(
@@ -315,19 +318,19 @@ def test_switches_are_told_under_slurm_only() -> None:
             for rank in range(2)
         ]  # fmt: skip
 
-    assert look(ranks("s1.n{}"), [0, 1]) == []
-    inherited = only(look(ranks("s1.n0"), [0, 1]), "switches")
+    assert diagnose(ranks("s1.n{}"), [0, 1]) == []
+    inherited = only(diagnose(ranks("s1.n0"), [0, 1]), "switches")
     assert "rank 1 on n1" in inherited.text
 
 
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "2"}
 
 
-def answers(monkeypatch: Any, said: str | None) -> None:
-    """What a scheduler's command prints; None: it fails."""
+def fake_scheduler(monkeypatch: Any, stdout: str | None) -> None:
+    """Make the scheduler's command print `stdout`, or fail if that is None."""
 
-    def call(*words: str, **_: Any) -> tuple[int, str, str]:
-        return int(said is None), said or "", ""
+    def call(*argv: str, **_: Any) -> tuple[int, str, str]:
+        return int(stdout is None), stdout or "", ""
 
     monkeypatch.setattr("hpctrain.runs.schedulers.commands.call", call)
 
@@ -338,33 +341,35 @@ def answers(monkeypatch: Any, said: str | None) -> None:
      ("", None), (None, None), ("odd\n", None)],
 )  # fmt: skip
 def test_time_left_by_squeue(answer: str | None, left: float | None, monkeypatch: Any) -> None:
-    answers(monkeypatch, answer)
-    found = job_allocation.find(SLURM)
-    assert found is not None
-    assert (found.seconds_left, found.nodes) == (left, 2)
+    fake_scheduler(monkeypatch, answer)
+    result = job_allocation.find(SLURM)
+    assert result is not None
+    assert (result.seconds_left, result.nodes) == (left, 2)
 
 
 def test_time_left_by_the_environment_and_by_qstat(tmp_path: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(job_allocation.time, "time", lambda: 1000.0)
-    found = job_allocation.find({**SLURM, "SLURM_JOB_END_TIME": "1300"})
-    assert found is not None
-    assert found.seconds_left == 300
-    assert only(look([facts(0, allocation=found.model_copy(update={"nodes": 1}))]), "time_left")
+    result = job_allocation.find({**SLURM, "SLURM_JOB_END_TIME": "1300"})
+    assert result is not None
+    assert result.seconds_left == 300
+    assert only(
+        diagnose([facts(0, allocation=result.model_copy(update={"nodes": 1}))]), "time_left"
+    )
     (tmp_path / "nodes").write_text("a\na\nb\n")
     job = {
         "Resource_List": {"walltime": "01:00:00"},
         "resources_used": {"walltime": "00:10:00"},
     }
     environment = {"PBS_JOBID": "5[0].pbs", "PBS_NODEFILE": str(tmp_path / "nodes")}
-    answers(monkeypatch, json.dumps({"Jobs": {"5": job}}))
-    found = job_allocation.find(environment)
-    assert found is not None
-    assert (found.seconds_left, found.nodes) == (3000, 2)
+    fake_scheduler(monkeypatch, json.dumps({"Jobs": {"5": job}}))
+    result = job_allocation.find(environment)
+    assert result is not None
+    assert (result.seconds_left, result.nodes) == (3000, 2)
     for odd in ("{}", "no json", '{"Jobs": {}}', None):
-        answers(monkeypatch, odd)
-        found = job_allocation.find(environment)
-        assert found is not None
-        assert found.seconds_left is None
+        fake_scheduler(monkeypatch, odd)
+        result = job_allocation.find(environment)
+        assert result is not None
+        assert result.seconds_left is None
     assert job_allocation.find({}) is None
 
 
@@ -378,7 +383,7 @@ def test_file_system_types() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "level", "said"),
+    ("changes", "level", "expected"),
     [
         ({}, "ok", "seen by all 2 nodes; write + fsync + rename: 4 KiB 1 ms, 4 MiB 20 ms"),
         ({"blind": ("n1",)}, "fault", "not seen on n1"),
@@ -389,17 +394,17 @@ def test_file_system_types() -> None:
         ({"big_s": 2.0}, "warning", "4 MiB 2 s"),
     ],
 )
-def test_run_folder(changes: dict[str, Any], level: str, said: str) -> None:
-    made: dict[str, Any] = {
+def test_run_folder(changes: dict[str, Any], level: str, expected: str) -> None:
+    defaults: dict[str, Any] = {
         "folder": "/scratch", "problem": "", "type": "lustre", "free_bytes": 1 << 40,
         "small_s": 0.001, "big_s": 0.02, "blind": (), "n_nodes": 2,
     }  # fmt: skip
-    found = only(
-        list(storage_checks.check(storage_checks.Stored(**{**made, **changes}))), "run_folder"
+    result = only(
+        list(storage_checks.check(storage_checks.Stored(**{**defaults, **changes}))), "run_folder"
     )
-    assert found.level == level
-    assert said in found.text
-    assert bool(found.fix) == (level != "ok")
+    assert result.level == level
+    assert expected in result.text
+    assert bool(result.fix) == (level != "ok")
 
 
 def test_clocks() -> None:
@@ -410,9 +415,9 @@ def test_clocks() -> None:
 
 
 def timed(scope: str, big_s: float, call_s: float = 1e-5, **changes: Any) -> list[Measured]:
-    made = {"scope": scope, "host": "n0", "size": 4, "algorithm": "ring", "carried": {}}
+    defaults = {"scope": scope, "host": "n0", "size": 4, "algorithm": "ring", "carried": {}}
     seconds = dict(zip(network_bandwidth.SIZES_BYTES, (call_s, big_s / 4, big_s), strict=True))
-    return [Measured(n_bytes=n, seconds=s, **{**made, **changes}) for n, s in seconds.items()]
+    return [Measured(n_bytes=n, seconds=s, **{**defaults, **changes}) for n, s in seconds.items()]
 
 
 def test_bandwidth() -> None:
@@ -439,17 +444,17 @@ def test_bandwidth() -> None:
 
 
 def test_transport() -> None:
-    told = [facts(0, 4, settings={"OMPI_MCA_pml": "ob1"})]
+    ranks = [facts(0, 4, settings={"OMPI_MCA_pml": "ob1"})]
     measured = [*timed("node", 0.001), *timed("cross", 0.06, carried={"eth0": 1.02})]
-    found = list(network_bandwidth.transport(measured, told))
-    assert found[0].text == (
+    findings = list(network_bandwidth.transport(measured, ranks))
+    assert findings[0].text == (
         "inside a node through shared memory; between nodes over eth0 (kernel TCP); "
         "set: OMPI_MCA_pml=ob1; in memory: ucx"
     )
-    assert found[1].text == "all-reduce: ring"
+    assert findings[1].text == "all-reduce: ring"
 
 
-def test_report_for_people_and_programs() -> None:
+def test_report_as_text_and_as_json() -> None:
     ranks = (facts(0),)
     long = Finding("a_check", "fault", "words " * 30, "do this", {"n": 1})
     report = Report(Topology((0,), ("n0",)), ranks, (Finding("b", "ok", "fine"), long))

@@ -22,7 +22,7 @@ from hpctrain.transport.launcher_env import launch_from_environment
 from hpctrain.transport.threads import run_threads
 from tests.unit.doctor.test_doctor import facts
 
-SAID = {
+MPI_INFO = {
     "mpi_library": "Open MPI v5.0.11, x",
     "mpi_standard": "3.1",
     "mpi_thread_level": "multiple",
@@ -31,7 +31,7 @@ SAID = {
 }
 
 
-def test_alone_it_examines_this_process_and_survives_a_crash_of_mpi(tmp_path: Path) -> None:
+def test_single_process_doctor_survives_a_crash_of_mpi(tmp_path: Path) -> None:
     """MPI is loaded by a child, never started; here the library ends that child."""
     hidden = tmp_path / "modules" / "mpi4py"
     hidden.mkdir(parents=True)
@@ -45,9 +45,9 @@ def test_alone_it_examines_this_process_and_survives_a_crash_of_mpi(tmp_path: Pa
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     content = json.loads(done.stdout)
-    found = {finding["check"]: finding for finding in content["findings"]}
-    assert {"launcher", "torch", "versions", "cores", "run_folder"} <= set(found)
-    assert (found["mpi"]["level"], "signal 6" in found["mpi"]["text"]) == ("warning", True)
+    result = {finding["check"]: finding for finding in content["findings"]}
+    assert {"launcher", "torch", "versions", "cores", "run_folder"} <= set(result)
+    assert (result["mpi"]["level"], "signal 6" in result["mpi"]["text"]) == ("warning", True)
     assert content["facts"][0]["mpi"] is None
     assert list(folder.iterdir()) == []
 
@@ -78,22 +78,22 @@ def test_a_part_that_fails_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(collect_facts, "_fabric", fail)
     launch = launch_from_environment({})
-    found = collect_facts.collect(
+    result = collect_facts.collect(
         launch, {"OMP_NUM_THREADS": "4,2"}, alone=False, first_on_node=False
     )
-    assert found.unknown == {"fabric": "OSError: no such device"}
-    assert found.omp_threads == 4
-    assert found.cores == sorted(os.sched_getaffinity(0))
+    assert result.unknown == {"fabric": "OSError: no such device"}
+    assert result.omp_threads == 4
+    assert result.cores == sorted(os.sched_getaffinity(0))
 
 
-def test_ranks_together(tmp_path: Path) -> None:
+def test_one_report_for_all_ranks(tmp_path: Path) -> None:
     """Two nodes of two threads each; ranks 0 and 1 start with other facts than they end with."""
 
     def body(comm: Communicator) -> tuple[Report | None, int]:
-        mine = facts(comm.rank, comm.size, mpi=None)
-        report = examine(mine, comm, SAID, tmp_path)
+        local = facts(comm.rank, comm.size, mpi=None)
+        report = examine(local, comm, MPI_INFO, tmp_path)
         shown: list[Report] = []
-        code = tell(comm, report, lambda made: shown.append(made) or made.exit_code)
+        code = tell(comm, report, lambda report: shown.append(report) or report.exit_code)
         assert len(shown) == (comm.rank == 0)
         return report, code
 
@@ -105,7 +105,7 @@ def test_ranks_together(tmp_path: Path) -> None:
     checks = {finding.check for finding in report.findings}
     assert {"clocks", "run_folder", "allreduce_node", "allreduce_cross"} <= checks
     assert {"allreduce_world", "transport", "groups"} <= checks
-    assert [one.rank for one in report.facts] == [0, 1, 2, 3]
+    assert [entry.rank for entry in report.facts] == [0, 1, 2, 3]
     assert list(tmp_path.iterdir()) == []
 
 
@@ -117,9 +117,9 @@ def test_a_folder_that_other_nodes_do_not_see(
     def body(comm: Communicator) -> storage_checks.Stored | None:
         return storage_checks.try_folder(tmp_path, comm)
 
-    found = run_threads(3, body, node_of=[0, 0, 1])[0]
-    assert found is not None
-    assert found.blind == ("node0", "node1")
+    result = run_threads(3, body, node_of=[0, 0, 1])[0]
+    assert result is not None
+    assert result.blind == ("node0", "node1")
 
 
 def test_a_folder_that_cannot_be_written_is_a_fault(tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ def test_a_refused_launch_is_the_first_finding(tmp_path: Path) -> None:
     assert report.exit_code == 69
 
 
-def test_measures_among_threads() -> None:
+def test_clocks_and_bandwidth_are_measured_on_thread_ranks() -> None:
     offsets = run_threads(3, clock_skew.measure, node_of=[0, 1, 2])
     assert [clock.host for clock in offsets[0]] == ["node1", "node2"]
     assert all(abs(clock.ahead_s) <= clock.within_s + 1e-3 for clock in offsets[0])
@@ -146,20 +146,20 @@ def test_measures_among_threads() -> None:
     alone = run_threads(1, network_bandwidth.measure)
     assert alone == [[]]
     pairs = run_threads(2, network_bandwidth.measure, node_of=[0, 1])
-    assert {one.scope for one in pairs[0]} == {"cross"}
+    assert {entry.scope for entry in pairs[0]} == {"cross"}
     assert pairs[0] == pairs[1]
 
 
-def test_survey_among_threads() -> None:
+def test_topology_is_gathered_on_thread_ranks() -> None:
     def body(comm: Communicator) -> str:
         host = comm.topology.hosts[comm.rank]
-        told = {
+        environment = {
             "SLURMD_NODENAME": host,
             "SLURM_TOPOLOGY_ADDR": f"s{comm.rank // 2}.{host}",
             "SLURM_TOPOLOGY_ADDR_PATTERN": "switch.node",
         }
-        return survey(comm, told, "switch").to_json()
+        return survey(comm, environment, "switch").to_json()
 
-    found = run_threads(4, body, node_of=[0, 1, 2, 3])
-    assert len(set(found)) == 1
-    assert json.loads(found[0])["groups"] == [[0, 1], [2, 3]]
+    result = run_threads(4, body, node_of=[0, 1, 2, 3])
+    assert len(set(result)) == 1
+    assert json.loads(result[0])["groups"] == [[0, 1], [2, 3]]

@@ -8,6 +8,6 @@ from hpctrain.doctor.tested_platforms import row
 def test_a_row_has_the_columns_of_the_page():
     page = Path(__file__).parents[3] / "docs/seen-on.md"
     head = next(line for line in page.read_text().splitlines() if line.startswith("| machine"))
-    found = row("LUMI", "", "srun, Cray MPICH", "8 on 2 nodes")
-    assert found.startswith("| LUMI | none | srun, Cray MPICH | 8 on 2 nodes |")
-    assert found.count("|") == head.count("|")
+    line = row("LUMI", "", "srun, Cray MPICH", "8 on 2 nodes")
+    assert line.startswith("| LUMI | none | srun, Cray MPICH | 8 on 2 nodes |")
+    assert line.count("|") == head.count("|")

@@ -28,12 +28,12 @@ def at(host: str, address: str, pattern: str = TREE, node: str = "") -> Address:
     return Address.of(host, {name: value for name, value in variables.items() if value})
 
 
-def test_proved_addresses_give_the_switches_of_every_rank() -> None:
+def test_valid_addresses_give_the_switches_of_every_rank() -> None:
     topology = Topology.from_labels([0, 0, 1, 2])
     addresses = [at("n1", "s0.s1.n1")] * 2 + [at("n2", "s0.s1.n2"), at("n3.site", "s0.s2.n3")]
-    found = find_switches(addresses, topology)
-    assert found == Switches((("s0", "s1"), ("s0", "s1"), ("s0", "s1"), ("s0", "s2")), "")
-    assert levels(topology, found).groups("switch") == (0, 0, 0, 1)
+    result = find_switches(addresses, topology)
+    assert result == Switches((("s0", "s1"), ("s0", "s1"), ("s0", "s1"), ("s0", "s2")), "")
+    assert levels(topology, result).groups("switch") == (0, 0, 0, 1)
 
 
 @pytest.mark.parametrize(
@@ -49,10 +49,12 @@ def test_proved_addresses_give_the_switches_of_every_rank() -> None:
         ([at("n1", "s0.s1.n1"), at("n2", "s0.s1.n1", node="n1")], "ranks on several nodes"),
     ],
 )
-def test_anything_else_is_unknown_and_says_why(addresses: list[Address], reason: str) -> None:
-    found = find_switches(addresses, Topology.from_labels([0, 1]))
-    assert found.above is None
-    assert reason in found.reason
+def test_invalid_addresses_give_unknown_switches_with_a_reason(
+    addresses: list[Address], reason: str
+) -> None:
+    result = find_switches(addresses, Topology.from_labels([0, 1]))
+    assert result.above is None
+    assert reason in result.reason
 
 
 def test_the_ranks_of_a_node_must_agree() -> None:
@@ -61,11 +63,11 @@ def test_the_ranks_of_a_node_must_agree() -> None:
 
 
 def test_a_flat_network_has_no_switches() -> None:
-    found = find_switches(
+    result = find_switches(
         [at("n1", "n1", "node"), at("n2", "n2", "node")], Topology((0, 1), ("a",) * 2)
     )
-    assert found.above == ((), ())
-    assert "no topology plugin" in found.reason
+    assert result.above == ((), ())
+    assert "no topology plugin" in result.reason
 
 
 def test_node_names_may_contain_dots_and_differ_from_host_names() -> None:
@@ -80,25 +82,25 @@ def levels(
 
 
 def test_groups() -> None:
-    found = levels(Topology.from_labels([0, 1, 0, 1, 2]))
-    assert found.groups("node") == (0, 1, 0, 1, 2)
-    assert found.groups("world") == (0,) * 5
-    assert found.groups("size:2") == (0, 0, 1, 1, 2)
-    assert found.groups("nodes:2") == (0, 0, 0, 0, 1)
+    result = levels(Topology.from_labels([0, 1, 0, 1, 2]))
+    assert result.groups("node") == (0, 1, 0, 1, 2)
+    assert result.groups("world") == (0,) * 5
+    assert result.groups("size:2") == (0, 0, 1, 1, 2)
+    assert result.groups("nodes:2") == (0, 0, 0, 0, 1)
     for wrong in ("size:0", "size:", "rack", "size:-1", "nodes:0", "nodes:x"):
         with pytest.raises(UsageError, match="choose node, numa, switch, world, size:N"):
-            found.groups(wrong)
+            result.groups(wrong)
     with pytest.raises(UsageError, match="not asked"):
-        found.groups("switch")
+        result.groups("switch")
     with pytest.raises(UsageError, match="rank 0 on"):
-        found.groups("numa")
-    assert levels(found.topology, NONE, [0, 0, 1, 0, 0]).groups("numa") == (0, 1, 2, 1, 3)
+        result.groups("numa")
+    assert levels(result.topology, NONE, [0, 0, 1, 0, 0]).groups("numa") == (0, 1, 2, 1, 3)
 
 
-def drawn(found: Levels, rule: str = "node", **options: bool) -> list[str]:
+def drawn(hierarchy: Levels, rule: str = "node", **options: bool) -> list[str]:
     stream = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     console = Console(file=stream, width=100, color_system=None)
-    console.print(draw(found, found.groups(rule), **options))
+    console.print(draw(hierarchy, hierarchy.groups(rule), **options))
     stream.seek(0)
     return [line.rstrip() for line in stream.read().splitlines()]
 
@@ -137,30 +139,30 @@ def test_numa_domains_are_drawn_where_ranks_are_bound_to_several() -> None:
 
 
 def test_a_thousand_ranks_fit_on_a_screen() -> None:
-    found = levels(Topology.from_labels([rank // 4 for rank in range(1000)]))
-    lines = drawn(found)
+    result = levels(Topology.from_labels([rank // 4 for rank in range(1000)]))
+    lines = drawn(result)
     assert len(lines) == 1 + 4 + 1 + 4
     assert "... 242 more nodes, ranks 16-983 (--full draws them)" in lines[5]
     assert "node249  ranks 996-999  group 249" in lines[-1]
-    assert len(drawn(found, full=True)) == 251
+    assert len(drawn(result, full=True)) == 251
 
 
-def test_json_of_a_survey() -> None:
+def test_topology_report_as_json() -> None:
     topology = Topology.from_labels([0, 1, 0], ["a", "b", "a"])
     addresses = [at("a", "s0.s1.a"), at("b", "s0.s2.b"), at("a", "s0.s1.a")]
-    found = levels(topology, find_switches(addresses, topology), [0, None, 1])
-    content = json.loads(Survey(found, found.groups("node")).to_json())
+    result = levels(topology, find_switches(addresses, topology), [0, None, 1])
+    content = json.loads(Survey(result, result.groups("node")).to_json())
     node = {"host": "a", "ranks": [0, 2], "switches": ["s0", "s1"], "numa": [0, 1]}
     assert content["nodes"][0] == node
     assert content["groups"] == [[0, 2], [1]]
     assert content["switches_unknown"] is None
-    found = levels(topology, find_switches([Address("a")] * 3, topology))
-    unknown = json.loads(Survey(found, found.groups("node")).to_json())
+    result = levels(topology, find_switches([Address("a")] * 3, topology))
+    unknown = json.loads(Survey(result, result.groups("node")).to_json())
     assert "not set" in unknown["switches_unknown"]
     assert unknown["nodes"][0]["switches"] is None
 
 
-def test_remarks() -> None:
+def test_notes_explain_what_the_tree_omits() -> None:
     assert "mpirun" in remarks(Topology((0,), ("a",)), NONE)[0]
     assert remarks(Topology((0, 1), ("a", "b")), NONE) == ["Switches unknown: not asked."]
     assert remarks(Topology((0, 0), ("a", "a")), NONE) == []

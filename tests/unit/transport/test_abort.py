@@ -1,3 +1,5 @@
+"""The abort guard reports a failure once, and ends all ranks with the right exit code."""
+
 from __future__ import annotations
 
 import sys
@@ -38,11 +40,11 @@ def test_exit_codes(error: BaseException, code: int) -> None:
 
 def test_an_exception_ends_all_ranks(capsys: pytest.CaptureFixture[str]) -> None:
     fake = Fake()
-    told: list[int] = []
-    fake.guard.before_abort.append(told.append)
+    codes: list[int] = []
+    fake.guard.before_abort.append(codes.append)
     with pytest.raises(SystemExit), fake.guard.guarded():
         raise ZeroDivisionError("boom")
-    assert fake.codes == told == [70]
+    assert fake.codes == codes == [70]
     lines = capsys.readouterr().err.splitlines()
     assert all(line.startswith("[rank 0/2 here] ") for line in lines)
     assert lines[0].endswith("Traceback (most recent call last):")
@@ -50,7 +52,7 @@ def test_an_exception_ends_all_ranks(capsys: pytest.CaptureFixture[str]) -> None
 
 
 @pytest.mark.parametrize(("rank", "waits_s"), [(0, 0.0), (1, 5.0), (900, 5.0)])
-def test_rank_0_speaks_first_of_what_all_ranks_may_have(monkeypatch, rank, waits_s):
+def test_rank_0_reports_a_common_error_first(monkeypatch, rank, waits_s):
     waited: list[float] = []
     monkeypatch.setattr("time.sleep", waited.append)
     guard = AbortGuard(label="", rank=rank, abort_all=lambda _: None, all_leave=lambda word: False)
@@ -71,7 +73,7 @@ def test_an_error_with_a_remedy_has_no_traceback(capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_mistake_that_all_ranks_find_is_one_message_without_an_abort(rank, capsys):
+def test_a_user_error_on_all_ranks_prints_once_without_an_abort(rank, capsys):
     codes = []
     guard = AbortGuard(
         label="", rank=rank, abort_all=codes.append, all_leave=lambda word: word == "DataError: x"
@@ -100,15 +102,15 @@ def test_exits_of_all_ranks_are_no_failure(code: int | None, all_leave: bool) ->
     assert fake.codes == []
 
 
-def test_a_lonely_exit_ends_all_ranks(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_exit_of_one_rank_aborts_all_ranks(capsys: pytest.CaptureFixture[str]) -> None:
     fake = Fake()
     with pytest.raises(SystemExit), fake.guard.guarded():
         sys.exit(75)
     assert fake.codes == [75]
-    assert "exits with code 75 while other ranks go on" in capsys.readouterr().err
+    assert "exits with code 75 while other ranks continue" in capsys.readouterr().err
 
 
-def test_hooks_catch_what_escapes(
+def test_hooks_catch_uncaught_exceptions(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
@@ -131,7 +133,7 @@ def test_hooks_catch_what_escapes(
     assert other.codes == [65]
 
 
-def test_higher_ranks_let_lower_ones_speak_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_higher_ranks_let_lower_ones_print_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """So an error that all ranks have is printed by rank 0, whose abort ends the others."""
     pauses: list[float] = []
     monkeypatch.setattr("time.sleep", pauses.append)
@@ -143,7 +145,7 @@ def test_higher_ranks_let_lower_ones_speak_first(monkeypatch: pytest.MonkeyPatch
     assert 0 < pauses[1] < pauses[2] <= pauses[3] <= 1
 
 
-def test_what_is_no_failure_ends_as_by_sys_exit(monkeypatch):
+def test_a_clean_exit_exception_acts_like_sys_exit(monkeypatch):
     fake, hooks = Fake(), (sys.excepthook, threading.excepthook)
     monkeypatch.setattr("threading.Timer.start", lambda timer: None)
     fake.guard.is_no_failure = lambda error: isinstance(error, NameError)

@@ -1,4 +1,4 @@
-"""Under which address each node reaches rank 0, where its name leads to nowhere."""
+"""Finding an address at which each node reaches rank 0, even if its host name does not work."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def network(monkeypatch):
 
 
 def test_each_node_takes_the_first_address_that_answers(network):
-    found = [("127.0.0.1", ""), ("10.0.0.1", ""), ("10.0.0.1", "")]
-    assert run_threads(3, reachable, node_of=NODES) == found
+    expected = [("127.0.0.1", ""), ("10.0.0.1", ""), ("10.0.0.1", "")]
+    assert run_threads(3, reachable, node_of=NODES) == expected
     assert run_threads(2, reachable) == [("127.0.0.1", "")] * 2
 
 
-def test_where_none_answers_all_ranks_hear_of_it_at_once(network):
-    """And not after half an hour."""
+def test_all_ranks_fail_immediately_if_no_address_works(network):
+    """The failure must not wait for the rendezvous timeout of half an hour."""
     network.clear()
     problem = "node1 cannot reach node0 or 192.0.2.1 or 10.0.0.1 by TCP"
     assert run_threads(3, reachable, node_of=NODES) == [
@@ -59,8 +59,8 @@ def test_an_address_is_named_by_the_user_or_the_site(monkeypatch):
     assert own_addresses() == ["node0i"]
 
 
-def test_an_address_that_this_node_has_too_is_not_the_other_one():
-    """As bridges of containers have it on every node."""
+def test_an_address_of_this_node_itself_is_skipped():
+    """Container bridges have the same address on every node."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert not rendezvous_address._answers("127.0.0.1", server.getsockname()[1])
     assert "127.0.0.1" in rendezvous_address._interfaces().values()

@@ -1,3 +1,5 @@
+"""The Open MPI parameters that hpctrain sets, and the precedence of the site's settings."""
+
 from __future__ import annotations
 
 import os
@@ -105,7 +107,7 @@ def test_a_site_that_chose_its_transports_keeps_them(tmp_path: Path) -> None:
     assert not choose(OPEN_MPI_5, {}, [path]).variables.keys() & {"OMPI_MCA_btl", "OMPI_MCA_osc"}
 
 
-def test_bridges_of_containers_are_no_way_to_other_nodes(tmp_path: Path) -> None:
+def test_container_bridges_are_excluded(tmp_path: Path) -> None:
     ports = {"docker0": ["veth1a2b"], "virbr0": [], "br0": ["vnet0", "eno1"], "eno1": None}
     for name, attached in ports.items():
         (tmp_path / name).mkdir()
@@ -133,7 +135,7 @@ def test_other_libraries_are_reported() -> None:
     assert not choose("", {}, []).files
 
 
-def test_nothing_remains_after_the_start() -> None:
+def test_the_environment_is_restored_after_initialization() -> None:
     before = dict(os.environ)
     choice = choose(OPEN_MPI_5, {}, [])
     with applied(choice):
@@ -147,23 +149,23 @@ def test_nothing_remains_after_the_start() -> None:
 
 def test_configuration_files_are_found(tmp_path: Path) -> None:
     library = tmp_path / "prefix" / "lib" / "libmpi.so.40"
-    found = [
+    actual = [
         tmp_path / "home" / ".openmpi" / "mca-params.conf",
         tmp_path / "prefix" / "etc" / "openmpi-mca-params.conf",
         tmp_path / "more.conf",
     ]
-    for path in found:
+    for path in actual:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("")
     environ = {
         "HOME": str(tmp_path / "home"),
         "OMPI_MCA_mca_base_param_files": f"{tmp_path}/absent.conf,{tmp_path}/more.conf",
     }
-    assert configuration_files(environ, library) == found
+    assert configuration_files(environ, library) == actual
     assert configuration_files({"HOME": str(tmp_path)}, None) == []
 
 
-def test_an_all_reduce_that_goes_before_ours_is_named(monkeypatch):
+def test_hcoll_is_reported_when_it_takes_precedence(monkeypatch):
     choice = choose(OPEN_MPI_5, {}, [])
     assert what_runs(choice, {}) == choice.report
     monkeypatch.setattr(openmpi_tuning, "loaded_library", lambda name: Path("/x/libhcoll.so.1"))
@@ -175,12 +177,12 @@ def test_shared_memory_lies_in_a_private_folder(tmp_path):
     memory = openmpi_tuning.private_memory(tmp_path)
     assert memory is not None
     assert memory.stat().st_mode & 0o777 == 0o700
-    mine = {"OMPI_MCA_osc_sm_backing_directory": "/mine"}
-    found = choose(OPEN_MPI_5, mine, [], [], memory).variables
-    assert found["OMPI_MCA_btl_sm_backing_directory"] == str(memory)
-    assert "OMPI_MCA_osc_sm_backing_directory" not in found
-    found = choose(OPEN_MPI_4, {}, [], [], memory).variables
-    assert found["OMPI_MCA_btl_vader_backing_directory"] == str(memory)
+    site = {"OMPI_MCA_osc_sm_backing_directory": "/mine"}
+    actual = choose(OPEN_MPI_5, site, [], [], memory).variables
+    assert actual["OMPI_MCA_btl_sm_backing_directory"] == str(memory)
+    assert "OMPI_MCA_osc_sm_backing_directory" not in actual
+    actual = choose(OPEN_MPI_4, {}, [], [], memory).variables
+    assert actual["OMPI_MCA_btl_vader_backing_directory"] == str(memory)
     assert openmpi_tuning.private_memory(tmp_path / "none") is None
 
 

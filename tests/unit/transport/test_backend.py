@@ -1,4 +1,4 @@
-"""What `exchange.dense_backend = "auto"` takes, and that all ranks take the same."""
+"""All ranks select the same backend for `exchange.dense_backend = "auto"`."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def pretend(monkeypatch):
 def chosen(
     *devices: torch.device | int, node_of: tuple[int, ...] | None = None, wanted: str = "auto"
 ) -> str:
-    """What all ranks choose; a number N is the device cuda:N."""
+    """Return the backend that all ranks select; a number N stands for the device cuda:N."""
 
     def rank_program(comm):
-        given = devices[comm.rank]
-        device = torch.device("cuda", given) if isinstance(given, int) else given
+        spec = devices[comm.rank]
+        device = torch.device("cuda", spec) if isinstance(spec, int) else spec
         return choose_backend(wanted, comm, device, "native")
 
     (answer,) = set(run_threads(len(devices), rank_program, node_of=node_of))
@@ -58,7 +58,7 @@ def test_a_horovod_that_cannot_be_loaded_is_named(pretend):
     assert chosen(CPU, CPU) == "mpi: Horovod cannot be loaded (no libmpi)"
 
 
-def test_nccl_only_where_each_rank_has_a_whole_gpu_of_its_own(pretend):
+def test_nccl_requires_a_full_gpu_per_rank(pretend):
     pretend(with_nccl=True, horovod=(0, 1))
     assert chosen(0, 1) == "nccl"
     assert chosen(0, 0, node_of=(0, 1)) == "nccl"  # two nodes

@@ -1,4 +1,4 @@
-"""Horovod in a process of its own."""
+"""Horovod restarts and process sets, each tested in a separate process."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""Detection of the launcher from its environment variables, and of a mismatched MPI library."""
+
 from __future__ import annotations
 
 import pytest
@@ -37,10 +39,12 @@ BATCH_SCRIPT = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_NTASKS": "8"}
         (OPEN_MPI | {"PBS_JOBID": "1.pbs"}, ("openmpi", 3, 4, 1, True)),
     ],
 )
-def test_launchers(environ: dict[str, str], expected: tuple[object, ...]) -> None:
+def test_rank_and_size_are_read_for_each_launcher(
+    environ: dict[str, str], expected: tuple[object, ...]
+) -> None:
     launch = launch_from_environment(environ)
-    found = (launch.family, launch.rank, launch.size, launch.local_rank, launch.under_batch)
-    assert found == expected
+    actual = (launch.family, launch.rank, launch.size, launch.local_rank, launch.under_batch)
+    assert actual == expected
 
 
 @pytest.mark.parametrize(

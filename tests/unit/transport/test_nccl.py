@@ -20,9 +20,9 @@ from tests.fake_gpu_nccl import with_nccl
 
 @pytest.fixture
 def gpu(monkeypatch):
-    with one_gpu(monkeypatch) as found:
+    with one_gpu(monkeypatch) as fake:
         with_nccl(monkeypatch)
-        yield found
+        yield fake
 
 
 def one_sum(reducer, comm, elsewhere=lambda: None):
@@ -38,7 +38,7 @@ def one_sum(reducer, comm, elsewhere=lambda: None):
 
 
 @pytest.mark.parametrize(
-    ("network", "node_of", "debug", "told"),
+    ("network", "node_of", "debug", "suffix"),
     [
         ("Socket", [0, 1], "", ", between nodes over TCP"),
         ("AWS Libfabric", [0, 1], "", ", between nodes over AWS Libfabric"),
@@ -46,7 +46,7 @@ def one_sum(reducer, comm, elsewhere=lambda: None):
         ("Socket", [0, 1], "WARN", ""),  # the log is somebody else's
     ],
 )
-def test_the_network_between_nodes_is_named(gpu, monkeypatch, network, node_of, debug, told):
+def test_the_network_between_nodes_is_named(gpu, monkeypatch, network, node_of, debug, suffix):
     connect = fake_gpu_nccl.Group.connect
 
     def logged(group):
@@ -68,12 +68,12 @@ def test_the_network_between_nodes_is_named(gpu, monkeypatch, network, node_of, 
         monkeypatch.setenv("NCCL_DEBUG", debug)
     before = dict(os.environ)
     first, _ = run_threads(2, rank_program, node_of=node_of)
-    assert first == f"chosen by nccl (torch.distributed){told}"
+    assert first == f"chosen by nccl (torch.distributed){suffix}"
     assert os.environ == before
 
 
-def test_no_sum_of_a_step_waits_for_a_rank_that_is_elsewhere(gpu):
-    """As one without samples, which asks all by MPI what no loss reached."""
+def test_starting_an_allreduce_does_not_block_on_a_busy_rank(gpu):
+    """A rank without samples, for example, is busy finding the unused parameters over MPI."""
 
     def rank_program(comm):
         other = comm.duplicate()
@@ -85,23 +85,23 @@ def test_no_sum_of_a_step_waits_for_a_rank_that_is_elsewhere(gpu):
     assert run_threads(2, rank_program, only_waits=True) == [[[2.0] * 3] * 2] * 2
 
 
-def test_a_bucket_that_the_gpu_still_sums_is_named(gpu, monkeypatch):
+def test_a_bucket_still_in_flight_on_the_gpu_is_reported(gpu, monkeypatch):
     """`finish` returns at once, and the host waits elsewhere."""
 
     def rank_program(comm):
         reducer = NcclReducer(comm, names=["a"])
         one_sum(reducer, comm)
-        found.append(reducer.current)
+        indices.append(reducer.current)
         with monkeypatch.context() as patch:
             patch.setattr(fake_gpu_nccl.Work, "is_completed", lambda _: False)
-            found.append(reducer.current)
+            indices.append(reducer.current)
 
-    found = []
+    indices = []
     run_threads(1, rank_program)
-    assert found == [-1, 0]
+    assert indices == [-1, 0]
 
 
-def test_sums_have_ended_before_their_group_is_closed(gpu, monkeypatch):
+def test_collectives_complete_before_their_group_is_closed(gpu, monkeypatch):
     """torch 2.4 and 2.5 would abort them."""
     waited = []
     monkeypatch.setattr(nccl_reducer, "_leave", lambda _: waited.append(gpu.waits))
@@ -116,7 +116,7 @@ def test_sums_have_ended_before_their_group_is_closed(gpu, monkeypatch):
     assert waited[1] == waited[0] + 1
 
 
-def test_uneven_parts_reach_all_in_one_message(gpu, monkeypatch):
+def test_uneven_shards_are_gathered_in_one_collective(gpu, monkeypatch):
     def rank_program(comm):
         start, stop = shard_bounds(10, comm.rank, comm.size)
         vector = torch.zeros(10, device="cuda")

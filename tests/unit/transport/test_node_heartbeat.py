@@ -18,10 +18,12 @@ from hpctrain.transport.threads import run_threads
 NODES = [0, 0, 1, 1, 2]
 
 
-def watched(said: queue.Queue[tuple[int, str]]) -> list[NodeWatch]:
+def watched(messages: queue.Queue[tuple[int, str]]) -> list[NodeWatch]:
     return run_threads(
         len(NODES),
-        lambda comm: NodeWatch(comm, lambda text: said.put((comm.rank, text)), host="127.0.0.1"),
+        lambda comm: NodeWatch(
+            comm, lambda text: messages.put((comm.rank, text)), host="127.0.0.1"
+        ),
         node_of=NODES,
     )
 
@@ -36,8 +38,8 @@ def _no_thread_stays():
 
 
 def test_the_first_rank_of_each_node_is_connected_and_leaving_is_no_loss():
-    said: queue.Queue[tuple[int, str]] = queue.Queue()
-    watches = watched(said)
+    messages: queue.Queue[tuple[int, str]] = queue.Queue()
+    watches = watched(messages)
     assert [watch.note for watch in watches] == [""] * 5
     assert [len(watch._peers) for watch in watches] == [2, 0, 1, 0, 1]
     for peer in [peer for watch in watches for peer in watch._peers]:
@@ -46,12 +48,12 @@ def test_the_first_rank_of_each_node_is_connected_and_leaving_is_no_loss():
     for watch in reversed(watches):
         watch.close()
     with pytest.raises(queue.Empty):
-        said.get(timeout=0.3)
+        messages.get(timeout=0.3)
 
 
 def test_a_host_that_does_not_answer_is_named_once(monkeypatch):
-    said: queue.Queue[tuple[int, str]] = queue.Queue()
-    watches = watched(said)
+    messages: queue.Queue[tuple[int, str]] = queue.Queue()
+    watches = watched(messages)
     lost = next(peer for peer, host in watches[0]._peers.items() if host == "node2")
 
     class Silent:
@@ -62,14 +64,14 @@ def test_a_host_that_does_not_answer_is_named_once(monkeypatch):
     watches[0]._peers[silent] = watches[0]._peers[lost]
     assert not watches[0]._hear(silent)
     assert not watches[0]._hear(silent)
-    assert said.get_nowait() == (0, "node2 does not answer any more (Connection timed out)")
-    assert said.empty()
+    assert messages.get_nowait() == (0, "node2 does not answer any more (Connection timed out)")
+    assert messages.empty()
     del watches[0]._peers[silent]
     for watch in watches:
         watch.close()
 
 
-def test_where_nobody_reaches_rank_0_the_record_says_so(monkeypatch):
+def test_an_unreachable_rank_0_is_noted(monkeypatch):
     def refused(*_, **__):
         raise ConnectionRefusedError(111, "Connection refused")
 

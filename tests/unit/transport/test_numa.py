@@ -1,4 +1,4 @@
-"""Ranks by NUMA domain, from a machine that is written down."""
+"""Grouping of ranks by NUMA domain, on a fake sysfs tree."""
 
 import pytest
 

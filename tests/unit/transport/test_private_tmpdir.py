@@ -1,4 +1,4 @@
-"""What lies in places that others can write to: folders that they made first have no effect."""
+"""Private directories in world-writable places are safe from those that others created first."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_it_is_the_same_folder_each_time(shared):
     ],
     ids=["open folder", "link", "broken link", "file"],
 )
-def test_names_that_are_taken_are_passed_over(plant, shared):
+def test_names_that_others_took_are_skipped(plant, shared):
     names = ["x", *(f"x-{number}" for number in range(2, 150))]
     for name in names:
         plant(shared / name)
@@ -88,11 +88,11 @@ def test_caches_are_private_and_leave_home_where_a_place_is_named(shared, monkey
     assert job["MIOPEN_USER_DB_PATH"] == f"{folder}/miopen"
 
 
-def test_a_place_where_others_can_rename_folders_is_not_taken(shared, monkeypatch):
-    found = []
+def test_a_parent_where_others_can_rename_is_not_used(shared, monkeypatch):
+    paths = []
 
     def note(place: Path, name: str) -> Path:
-        found.append(place)
+        paths.append(place)
         return place / name
 
     monkeypatch.setattr(compile_caches, "private_folder", note)
@@ -100,20 +100,20 @@ def test_a_place_where_others_can_rename_folders_is_not_taken(shared, monkeypatc
         shared.chmod(mode)
         compile_caches.keep_caches_private({compile_caches.PLACE: str(shared)})
     compile_caches.keep_caches_private({compile_caches.PLACE: str(shared / "on another node")})
-    assert found == [shared, *[Path("/tmp")] * 3]
+    assert paths == [shared, *[Path("/tmp")] * 3]
 
 
-def test_a_disk_on_which_all_is_open_is_refused(shared, monkeypatch):
+def test_a_file_system_without_permissions_is_refused(shared, monkeypatch):
     monkeypatch.setattr(private_folder_, "is_private", lambda _: False)
     with pytest.raises(PermissionError, match="others can write to every folder there"):
         private_folder(shared, "x")
     assert len(list(shared.iterdir())) == 1
 
 
-def test_a_program_of_ones_own_finds_its_caches(shared):
-    asked = [sys.executable, "-c", "import os; print(os.environ['TRITON_CACHE_DIR'])"]
+def test_a_user_program_inherits_the_cache_variables(shared):
+    command = [sys.executable, "-c", "import os; print(os.environ['TRITON_CACHE_DIR'])"]
     done = subprocess.run(
-        [sys.executable, "-m", "hpctrain", "run", "--", *asked],
+        [sys.executable, "-m", "hpctrain", "run", "--", *command],
         env=os.environ | {compile_caches.PLACE: str(shared)},
         cwd=Path(__file__).parents[3],
         capture_output=True,

@@ -27,17 +27,17 @@ class Event:
 
 @pytest.fixture(autouse=True)
 def cuda(monkeypatch):
-    here = threading.local()
+    state = threading.local()
 
     def current_stream(device=None):
-        return "stream of", device or getattr(here, "device", torch.device("cuda", 0))
+        return "stream of", device or getattr(state, "device", torch.device("cuda", 0))
 
-    monkeypatch.setattr(torch.cuda, "set_device", lambda device: setattr(here, "device", device))
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: setattr(state, "device", device))
     monkeypatch.setattr(torch.cuda, "current_stream", current_stream)
     monkeypatch.setattr(torch.cuda, "Event", Event)
 
 
-def test_a_copy_has_arrived_when_the_stream_that_makes_it_says_so(monkeypatch):
+def test_a_copy_completes_with_the_event_of_its_stream(monkeypatch):
     buffer = SimpleNamespace(copy_=lambda values, non_blocking: None)
     monkeypatch.setattr(pinned_memory, "host_buffer", lambda shape, dtype, device: buffer)
     values = SimpleNamespace(is_cuda=True, shape=(3,), dtype=torch.float32, device=SECOND)
@@ -45,20 +45,20 @@ def test_a_copy_has_arrived_when_the_stream_that_makes_it_says_so(monkeypatch):
 
 
 def in_a_new_thread(call):
-    """Which GPU that thread is at afterwards."""
+    """Run a call in a new thread, and return that thread's current GPU afterwards."""
 
     def body():
         call()
-        found.append(torch.cuda.current_stream())
+        devices.append(torch.cuda.current_stream())
 
-    found = []
+    devices = []
     thread = threading.Thread(target=body)
     thread.start()
     thread.join()
-    return found
+    return devices
 
 
-def test_who_asks_how_far_sums_are_is_at_the_gpu_of_its_rank(monkeypatch):
+def test_a_thread_that_polls_the_reducer_uses_the_gpu_of_its_rank(monkeypatch):
     """The watchdog's thread does."""
     monkeypatch.setattr(nccl_reducer, "_join", lambda *_: None)
     monkeypatch.setattr(nccl_reducer.dist, "is_backend_available", lambda _: True)
@@ -80,25 +80,25 @@ def test_the_thread_that_pins_batches_is_at_the_gpu_of_its_rank(monkeypatch):
 
 
 def test_the_thread_of_a_topk_exchange_works_on_the_gpu_of_its_rank():
-    found = []
+    devices = []
 
     def task():
-        found.append(torch.cuda.current_stream())
+        devices.append(torch.cuda.current_stream())
         yield from ()
 
     pipeline = BucketPipeline(threaded=True, device=SECOND)
     pipeline.start(0, task())
     pipeline.finish()
     pipeline.close()
-    assert found == [("stream of", SECOND)]
+    assert devices == [("stream of", SECOND)]
 
 
 def test_staging_pins_host_memory_under_another_default_device(monkeypatch):
-    empty, asked = torch.empty, []
+    empty, calls = torch.empty, []
 
     def unpinned(*args, pin_memory, **kwargs):
         buffer = empty(*args, **kwargs)
-        asked.append((buffer.device.type, pin_memory))
+        calls.append((buffer.device.type, pin_memory))
         return buffer
 
     monkeypatch.setattr(torch, "empty", unpinned)
@@ -107,10 +107,10 @@ def test_staging_pins_host_memory_under_another_default_device(monkeypatch):
     bucket = SimpleNamespace(device=SECOND, shape=torch.Size([3]), dtype=torch.float32)
     with torch.device("meta"):
         host_staging.Staging("native").leave(0, bucket)
-    assert asked == [("cpu", True)]
+    assert calls == [("cpu", True)]
 
 
-def test_recorded_values_are_copied_from_their_own_gpu(monkeypatch):
+def test_logged_values_are_copied_from_the_gpu_they_are_on(monkeypatch):
     """The script has never called `torch.cuda.set_device`, so the current GPU is GPU 0."""
 
     class OnSecond(torch.Tensor):

@@ -1,3 +1,5 @@
+"""Diagnosis of stalls from heartbeats: which ranks wait, and which are missing."""
+
 from __future__ import annotations
 
 import threading
@@ -20,18 +22,18 @@ BUSY = RankPosition(
 READS = replace(BUSY, step=-1, phase="reading the data", at="idx.py:9 read")
 
 
-def judge(
+def diagnose(
     *places: RankPosition | None,
     silent_s: float = 1.0,
     own_pace: bool = False,
     **silences: float,
 ) -> Stall | None:
-    heard = [
+    heartbeats = [
         LastReport(place, silences.get(f"rank{rank}", silent_s))
         for rank, place in enumerate(places)
     ]
     return classify(
-        heard,
+        heartbeats,
         hosts=[f"host{rank}" for rank in range(len(places))],
         bucket_names=["fc", "conv.weight, conv.bias"],
         warn_s=60.0,
@@ -40,14 +42,14 @@ def judge(
     )
 
 
-def test_a_moving_run_is_no_stall() -> None:
+def test_a_progressing_run_is_no_stall() -> None:
     moving = replace(WAITS, idle_s=50.0)
-    assert judge(moving, moving) is None
-    assert judge(None, None, silent_s=59.0) is None
+    assert diagnose(moving, moving) is None
+    assert diagnose(None, None, silent_s=59.0) is None
 
 
 def test_waiting_and_missing_ranks_are_named() -> None:
-    stall = judge(WAITS, BUSY, WAITS, WAITS)
+    stall = diagnose(WAITS, BUSY, WAITS, WAITS)
     assert stall is not None
     assert stall.message.splitlines() == [
         "no progress for 65 s: 3 rank(s) wait for 1",
@@ -58,66 +60,66 @@ def test_waiting_and_missing_ranks_are_named() -> None:
     assert stall.longest_s == 65.0
 
 
-def test_a_rank_that_fell_silent_is_missing_whatever_it_said_last() -> None:
-    stall = judge(WAITS, WAITS, rank1=61.0)
+def test_an_unresponsive_rank_is_missing_whatever_its_last_status() -> None:
+    stall = diagnose(WAITS, WAITS, rank1=61.0)
     assert stall is not None
     assert "waiting: rank 0 in exchange" in stall.message
     assert "rank 1 (host1) does not answer since 61 s; last seen in exchange of step 12" in (
         stall.message
     )
-    never = judge(WAITS, None, rank1=70.0)
+    never = diagnose(WAITS, None, rank1=70.0)
     assert never is not None
     assert "rank 1 (host1) has not answered since the start, 70 s ago" in never.message
 
 
 def test_a_rank_that_waits_in_an_earlier_step_or_bucket_is_missing() -> None:
     for behind in (replace(WAITS, step=11), replace(WAITS, bucket=0)):
-        stall = judge(WAITS, behind)
+        stall = diagnose(WAITS, behind)
         assert stall is not None
         assert "waiting: rank 0" in stall.message
         assert "missing: rank 1 (host1) in exchange" in stall.message
 
 
 def test_all_ranks_waiting_blames_the_network() -> None:
-    stall = judge(WAITS, WAITS)
+    stall = diagnose(WAITS, WAITS)
     assert stall is not None
     assert "no rank is missing" in stall.message
 
 
 def test_slow_ranks_without_waiters_are_not_blamed() -> None:
-    stall = judge(BUSY, BUSY)
+    stall = diagnose(BUSY, BUSY)
     assert stall is not None
     assert "no rank is seen waiting for another" in stall.message
 
 
-def test_at_their_own_pace_one_rank_that_hangs_is_seen_while_others_train_on() -> None:
+def test_in_asynchronous_training_one_hung_rank_is_detected() -> None:
     moving = replace(BUSY, idle_s=0.1)
-    assert judge(moving, BUSY, WAITS) is None
-    stall = judge(moving, BUSY, WAITS, own_pace=True)
+    assert diagnose(moving, BUSY, WAITS) is None
+    stall = diagnose(moving, BUSY, WAITS, own_pace=True)
     assert stall is not None
     assert stall.message.splitlines() == [
         "no progress for 66 s on 2 of 3 ranks: 1 rank(s) wait for 1",
         "  waiting: rank 2 in exchange of step 12, bucket 1 (conv.weight, conv.bias) for 65 s",
         "  missing: rank 1 (host1) in compute of step 12 for 66 s, at model.py:3 forward",
     ]
-    assert judge(moving, WAITS, own_pace=True) is None, "it may wait for a slow one"
+    assert diagnose(moving, WAITS, own_pace=True) is None, "it may wait for a slow one"
 
 
-def test_before_the_first_step_a_rank_may_stand_still_for_what_others_make() -> None:
+def test_during_startup_a_rank_may_idle_while_others_work() -> None:
     reading = replace(READS, idle_s=0.1)
-    assert judge(reading, READS, own_pace=True) is None
-    assert judge(replace(BUSY, idle_s=0.1), READS, own_pace=True) is not None
+    assert diagnose(reading, READS, own_pace=True) is None
+    assert diagnose(replace(BUSY, idle_s=0.1), READS, own_pace=True) is not None
 
 
-def test_who_hangs_before_the_first_step_is_named_with_what_it_does() -> None:
-    stall = judge(replace(READS, waits=True), READS)
+def test_a_rank_that_hangs_during_startup_is_named_with_its_phase() -> None:
+    stall = diagnose(replace(READS, waits=True), READS)
     assert stall is not None
     assert stall.message.splitlines() == [
         "no progress for 66 s: 1 rank(s) wait for 1",
         "  waiting: rank 0 in the start (reading the data) for 66 s",
         "  missing: rank 1 (host1) in the start (reading the data) for 66 s, at idx.py:9 read",
     ]
-    alone = judge(READS)
+    alone = diagnose(READS)
     assert alone is not None
     assert alone.message.splitlines() == [
         "no progress for 66 s",
@@ -126,8 +128,11 @@ def test_who_hangs_before_the_first_step_is_named_with_what_it_does() -> None:
 
 
 def test_the_key_stays_while_nothing_moves() -> None:
-    first, later = judge(WAITS, BUSY), judge(replace(WAITS, idle_s=80.0), replace(BUSY, idle_s=90))
-    other = judge(BUSY, WAITS)
+    first, later = (
+        diagnose(WAITS, BUSY),
+        diagnose(replace(WAITS, idle_s=80.0), replace(BUSY, idle_s=90)),
+    )
+    other = diagnose(BUSY, WAITS)
     assert first is not None
     assert later is not None
     assert other is not None
@@ -135,12 +140,12 @@ def test_the_key_stays_while_nothing_moves() -> None:
     assert first.key != other.key
 
 
-def test_places_survive_the_mailbox() -> None:
+def test_a_status_survives_serialization() -> None:
     assert RankPosition.decode(WAITS.encode()) == WAITS
 
 
 def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool, str]:
-    """What `locate` says of a thread in `wait`, once it is there."""
+    """Return the result of `locate` for a thread that is blocked in `wait`."""
     release = threading.Event()
 
     def step_of_the_loop() -> None:
@@ -151,17 +156,17 @@ def stack_while_waiting(wait: Callable[[threading.Event], object]) -> tuple[bool
     try:
         for _ in range(5000):
             assert thread.ident is not None
-            seen = locate(thread.ident)
-            if seen[1].endswith("step_of_the_loop"):
-                return seen
+            location = locate(thread.ident)
+            if location[1].endswith("step_of_the_loop"):
+                return location
             time.sleep(0.001)
     finally:
         release.set()
         thread.join()
-    raise AssertionError(f"never seen in the loop, last {seen}")
+    raise AssertionError(f"never seen in the loop, last {location}")
 
 
-def test_the_stack_tells_who_communicates() -> None:
+def test_the_stack_shows_whether_a_thread_communicates() -> None:
     transport = {"__name__": "hpctrain.transport.imagined"}
     exec("def wait(event): event.wait()", transport)
     assert stack_while_waiting(threading.Event.wait)[0] is False

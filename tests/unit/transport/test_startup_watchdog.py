@@ -1,4 +1,4 @@
-"""Before the first step: who reads or computes goes on for hours, who hangs is named and ended."""
+"""During startup, a rank that reads or computes is left alone, and one that hangs is aborted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def fifo(tmp_path):
 
 @pytest.fixture
 def other():
-    """A thread beside that of the test: a look leaves out its own."""
+    """Return a second thread, since activity detection ignores the calling one."""
     with ThreadPoolExecutor(1) as pool:
         pool.submit(int).result()
         yield pool
@@ -41,7 +41,7 @@ def compute():
         pass
 
 
-def look_at_names():
+def read_metadata_slowly():
     """Each answer of a slow file system is waited for, and hardly anything is computed."""
     for _ in range(20):
         time.sleep(0.001)
@@ -56,40 +56,40 @@ def compute_in_a_child():
 
 
 @pytest.mark.parametrize(
-    "work", [compute, look_at_names, lambda: np.ones(1 << 20), compute_in_a_child]
+    "work", [compute, read_metadata_slowly, lambda: np.ones(1 << 20), compute_in_a_child]
 )
-def test_work_is_seen(work, other):
-    looks = Activity()
-    made = other.submit(work).result()
-    assert looks.seen()
-    if isinstance(made, subprocess.Popen):
-        made.communicate(b"\n")
+def test_work_counts_as_activity(work, other):
+    monitor = Activity()
+    result = other.submit(work).result()
+    assert monitor.seen()
+    if isinstance(result, subprocess.Popen):
+        result.communicate(b"\n")
 
 
-def test_a_byte_now_and_then_is_work_and_to_wait_for_it_is_none(fifo, other):
-    came = threading.Semaphore(0)
+def test_a_slow_read_is_activity_and_a_blocked_read_is_not(fifo, other):
+    arrived = threading.Semaphore(0)
 
     def read():
         with open(fifo, "rb", buffering=0) as file:
             while file.read(1):
-                came.release()
+                arrived.release()
 
     reading = other.submit(read)
     with open(fifo, "wb", buffering=0) as file:
         for _ in range(3):
-            looks = Activity()
+            monitor = Activity()
             file.write(b".")
-            came.acquire()
-            assert looks.seen()
+            arrived.acquire()
+            assert monitor.seen()
         still = []
         while len(still) < 50 and all(still):  # other threads of the test program may do something
             time.sleep(0.02)
-            still.append(looks.seen())
+            still.append(monitor.seen())
     assert not all(still)
     reading.result()
 
 
-def test_nobody_is_dead_where_the_system_does_not_tell(monkeypatch):
+def test_a_process_counts_as_active_without_proc_counters(monkeypatch):
     def refuse(process):
         raise PermissionError
 
@@ -98,7 +98,7 @@ def test_nobody_is_dead_where_the_system_does_not_tell(monkeypatch):
 
 
 def start(body, abort_s=0.6, release=lambda: None):
-    """What a single rank's watchdog says before the first step, and the codes it ends with."""
+    """Return a single rank's watchdog messages during startup, and its abort codes."""
     messages, codes = [], []
 
     def end(code):
@@ -125,7 +125,7 @@ def test_a_single_rank_that_hangs_is_named_and_ended(fifo):
     assert ending.startswith("  ending all ranks after")
 
 
-def test_a_slow_read_goes_on(fifo):
+def test_a_slow_read_is_not_aborted(fifo):
     """In one of five tries: a busy machine may keep everybody from reading for so long."""
 
     def trickle():
@@ -145,7 +145,7 @@ def test_a_slow_read_goes_on(fifo):
     assert any(start(trickle, abort_s=1.0) == ([], []) for _ in range(5))
 
 
-def test_a_rank_that_cannot_even_end_in_order_ends(fifo):
+def test_a_rank_exits_even_if_its_abort_hangs(fifo):
     """Its log or its record lies on the file system that hangs."""
     program = f"""
 from threading import Event
@@ -161,23 +161,23 @@ run_threads(1, run)
     assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == 70
 
 
-def test_a_job_that_was_suspended_goes_on(monkeypatch):
-    """Schedulers stop all its processes for hours, and let them go on."""
-    ahead_s, looks = [0.0], threading.Semaphore(0)
+def test_a_suspended_job_is_not_aborted(monkeypatch):
+    """Schedulers may stop all processes of a job for hours, and then continue them."""
+    ahead_s, polls = [0.0], threading.Semaphore(0)
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + ahead_s[0])
     monkeypatch.setattr(watchdog, "time", clock)
     codes = []
 
     def phase():
-        looks.release()
+        polls.release()
         return "reading the data"
 
     def run(comm):
         dog = Watchdog(comm, (), 60.0, 1800.0, print, codes.append, heartbeat_s=0.05, start=phase)
-        looks.acquire()
+        polls.acquire()
         ahead_s[0] = 7200.0
         for _ in range(3):
-            looks.acquire()
+            polls.acquire()
         dog.close()
 
     run_threads(1, run)

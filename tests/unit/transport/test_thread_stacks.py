@@ -52,7 +52,7 @@ def test_only_one_module_reads_the_frames_of_other_threads():
     assert readers == ["stacks.py"]
 
 
-def test_a_silenced_watchdog_has_no_thread_that_could_still_use_mpi():
+def test_a_stopped_watchdog_has_no_thread_that_could_still_use_mpi():
     inside, threads = threading.Event(), []
 
     def slow_phase():
@@ -70,14 +70,14 @@ def test_a_silenced_watchdog_has_no_thread_that_could_still_use_mpi():
     assert run_threads(1, run) == [False]
 
 
-def test_a_look_keeps_no_variable_of_the_watched_thread_alive():
-    """Otherwise each look during an optimizer's step would hold that step's gradients."""
+def test_reading_a_stack_keeps_none_of_its_variables_alive():
+    """Otherwise each read during an optimizer's step would hold that step's gradients."""
 
     def step():
         gradient = threading.Event()
-        look = threading.Thread(target=locate, args=[threading.get_ident()])
-        look.start()
-        look.join()
+        reader = threading.Thread(target=locate, args=[threading.get_ident()])
+        reader.start()
+        reader.join()
         return weakref.ref(gradient)
 
     gc.disable()

@@ -1,3 +1,5 @@
+"""The thread communicator satisfies the contracts, runs deterministically and detects deadlocks."""
+
 from __future__ import annotations
 
 import random
@@ -31,12 +33,12 @@ def test_contract(check: Callable[[Communicator], None], node_of: list[int]) -> 
 
 
 @pytest.mark.parametrize("check", communicators.CHECKS, ids=lambda check: check.__name__)
-def test_contract_where_only_waits_hand_over(check: Callable[[Communicator], None]) -> None:
+def test_contract_when_ranks_switch_only_at_waits(check: Callable[[Communicator], None]) -> None:
     run_threads(4, check, node_of=[0, 1, 1, 0], only_waits=True)
 
 
 def named(check: Callable[..., None]) -> str:
-    """The same in every process, which the name of a `partial` is not."""
+    """Return a test ID that is the same in every process, unlike the name of a `partial`."""
     if isinstance(check, partial):
         return " ".join([check.func.__name__, *map(str, check.keywords.values())])
     return check.__name__
@@ -61,12 +63,12 @@ def test_reducer_contract(check: Callable[..., None], node_of: list[int]) -> Non
 
 
 @pytest.mark.parametrize("check", REDUCER_CHECKS, ids=named)
-def test_reducer_contract_without_a_thread_of_its_own(check: Callable[..., None]) -> None:
+def test_reducer_contract_without_worker_threads(check: Callable[..., None]) -> None:
     """`MpiReducer` where MPI lacks MPI_THREAD_MULTIPLE: sums run in `finish`."""
     run_threads(3, lambda comm: check(comm, MpiReducer), node_of=[0, 1, 0])
 
 
-def test_missing_overlap_is_said() -> None:
+def test_missing_overlap_is_reported() -> None:
     algorithms = run_threads(2, lambda comm: MpiReducer(comm, names=["a"]).algorithm)
     assert all("no overlap (needs MPI_THREAD_MULTIPLE)" in text for text in algorithms)
 
@@ -211,7 +213,7 @@ def test_cleaning_up_with_collectives_after_a_failure_does_not_hang() -> None:
     assert isinstance(caught.value.__cause__, BackendError)
 
 
-def test_a_deadlock_says_what_each_rank_waits_for() -> None:
+def test_a_deadlock_error_lists_the_wait_of_each_rank() -> None:
     def body(comm: Communicator) -> None:
         if comm.rank == 0:
             comm.irecv(np.empty(4, np.uint8), 1, tag=3).wait()

@@ -1,3 +1,5 @@
+"""Node numbering, broadcast routes and byte formulas of `Topology`."""
+
 from __future__ import annotations
 
 import subprocess

@@ -1,4 +1,4 @@
-"""Whom the stall watchdog sees waiting, where another thread or torch communicates."""
+"""The watchdog sees a rank as waiting even if another thread or torch does the communication."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ def in_torch(missing):
 
 
 def test_a_rank_that_waits_for_a_disk_waits_for_no_other():
-    """Where data are staged, say."""
+    """This happens while data is staged, for example."""
     disk = {"__name__": private_tmpdir.__name__}
     exec("def look(there, answer): there.set(); answer.wait()", disk)
-    there, answer = threading.Event(), threading.Event()
-    thread = threading.Thread(target=disk["look"], args=[there, answer])
+    entered, answer = threading.Event(), threading.Event()
+    thread = threading.Thread(target=disk["look"], args=[entered, answer])
     thread.start()
-    there.wait()
+    entered.wait()
     waits, _ = locate(thread.ident)
     answer.set()
     thread.join()
@@ -59,13 +59,13 @@ def test_a_rank_whose_gradients_wait_on_a_gpu_is_not_the_missing_one():
     main.start()
     _thread.start_new_thread(in_torch, (missing,))  # unknown to `threading`, as torch's
     deadline_s = time.monotonic() + 30.0
-    while not (seen := locate(main.ident))[0] and time.monotonic() < deadline_s:
+    while not (location := locate(main.ident))[0] and time.monotonic() < deadline_s:
         time.sleep(0.001)
     passed.set()
     main.join()
     missing.comes.set()
-    assert seen[0], seen
-    assert seen[1].endswith("in_torch")
+    assert location[0], location
+    assert location[1].endswith("in_torch")
 
 
 @pytest.mark.parametrize("wait", [in_topk, in_torch])
@@ -74,9 +74,9 @@ def test_a_rank_that_waits_for_another_is_not_the_missing_one(wait):
     thread = threading.Thread(target=wait, args=[missing])
     thread.start()
     deadline_s = time.monotonic() + 30.0
-    while not (seen := locate(thread.ident))[0] and time.monotonic() < deadline_s:
+    while not (location := locate(thread.ident))[0] and time.monotonic() < deadline_s:
         time.sleep(0.001)
     missing.comes.set()
     thread.join()
-    assert seen[0], seen
-    assert seen[1].endswith(wait.__name__)
+    assert location[0], location
+    assert location[1].endswith(wait.__name__)
