@@ -57,12 +57,9 @@ def install(recorder: ScriptRecorder, folder: Path) -> None:
 def _before(owner: Any, name: str, hook: Callable[..., None]) -> None:
     """Patch a function so that `hook` is called with the same arguments before it."""
 
-    def wrap(call: Any) -> Any:
-        def function(*args: Any, **kwargs: Any) -> Any:
-            hook(*args, **kwargs)
-            return call(*args, **kwargs)
-
-        return function
+    def wrap(call: Any, /, *args: Any, **kwargs: Any) -> Any:
+        hook(*args, **kwargs)
+        return call(*args, **kwargs)
 
     instead(owner, name, wrap)
 
@@ -81,63 +78,50 @@ def _entry_points(recorder: ScriptRecorder) -> None:
 def _loaders(recorder: ScriptRecorder) -> None:
     """Patch `DataLoader` to load in this process and report its length, indices and batches."""
 
-    def without_workers(read: Any) -> Any:
-        def __iter__(loader: Any) -> Any:
-            loader.num_workers = 0  # starting workers takes longer than a few batches
-            return read(loader)
-
-        return __iter__
+    def without_workers(read: Any, loader: Any) -> Any:
+        loader.num_workers = 0  # starting workers takes longer than a few batches
+        return read(loader)
 
     def next_indices(read: Any, iterator: Any) -> Any:
         """Return the next batch's indices, unwrapped if a tracked loader expected workers."""
         indices = read(iterator)
-        is_wrapped = isinstance(indices, SeedingIndex) and not torch_compat.iterator_workers(
-            iterator
-        )
-        return indices._index if is_wrapped else indices
+        if isinstance(indices, SeedingIndex) and not torch_compat.iterator_workers(iterator):
+            return indices._index
+        return indices
+
+    def record_indices(read: Any, iterator: Any) -> Any:
+        return recorder.places(iterator, partial(next_indices, read, iterator))
+
+    def record_batch(read: Any, iterator: Any) -> Any:
+        return recorder.batch(iterator, partial(read, iterator))
 
     instead(DataLoader, "__iter__", without_workers)
-    instead(DataLoader, "__len__", lambda f: lambda loader: recorder.length(partial(f, loader)))
-    iterator_cls: Any = torch_compat.LoaderIterator
-    next_index = torch_compat.NEXT_INDEX
-    instead(
-        iterator_cls,
-        next_index,
-        lambda f: (
-            lambda loader_iter: recorder.places(loader_iter, partial(next_indices, f, loader_iter))
-        ),
-    )
-    instead(
-        iterator_cls,
-        "__next__",
-        lambda f: lambda loader_iter: recorder.batch(loader_iter, partial(f, loader_iter)),
-    )
+    instead(DataLoader, "__len__", lambda f, loader: recorder.length(partial(f, loader)))
+    instead(torch_compat.LoaderIterator, torch_compat.NEXT_INDEX, record_indices)
+    instead(torch_compat.LoaderIterator, "__next__", record_batch)
 
 
 def _models(recorder: ScriptRecorder) -> None:
     """Patch `nn.Module.__call__` to report each outermost forward pass that needs gradients."""
 
-    def wrap(call: Any) -> Any:
-        def __call__(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-            recorder.trace.lossy |= bool(torch_compat.ddp_comm_hooks(module))
-            if type(module).__name__ == "FullyShardedDataParallel":
-                raise CannotFollow("FSDP1 hides its parameters; take fully_shard, which is FSDP2")
-            if (
-                recorder.inside
-                or not torch.is_grad_enabled()
-                or type(module).__name__ in _AROUND
-                or torch_compat.backward_pass_id() is not None  # activation checkpointing
-                or next(module.parameters(), None) is None
-            ):
-                return call(module, *args, **kwargs)
-            args, kwargs = recorder.enter(module, args, kwargs)
-            recorder.inside = True
-            try:
-                return call(module, *args, **kwargs)
-            finally:
-                recorder.leave()
-
-        return __call__
+    def wrap(call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        recorder.trace.lossy |= bool(torch_compat.ddp_comm_hooks(module))
+        if type(module).__name__ == "FullyShardedDataParallel":
+            raise CannotFollow("FSDP1 hides its parameters; take fully_shard, which is FSDP2")
+        if (
+            recorder.inside
+            or not torch.is_grad_enabled()
+            or type(module).__name__ in _AROUND
+            or torch_compat.backward_pass_id() is not None  # activation checkpointing
+            or next(module.parameters(), None) is None
+        ):
+            return call(module, *args, **kwargs)
+        args, kwargs = recorder.enter(module, args, kwargs)
+        recorder.inside = True
+        try:
+            return call(module, *args, **kwargs)
+        finally:
+            recorder.leave()
 
     instead(nn.Module, "__call__", wrap)
 
@@ -145,49 +129,35 @@ def _models(recorder: ScriptRecorder) -> None:
 def _masks(recorder: ScriptRecorder) -> None:
     """Make dropout a recorded no-op, since a full-batch replay would draw other masks."""
 
-    def wrap_dropout(_: Any) -> Any:
-        def function(input: Tensor, p: float = 0.5, training: bool = True, *_: Any) -> Tensor:  # noqa: A002
-            recorder.mask(bool(p and training))
-            return input
+    def skip(f: Any, input: Tensor, p: float = 0.5, training: bool = True, *_: Any) -> Any:  # noqa: A002
+        recorder.mask(bool(p and training))
+        return input
 
-        return function
-
-    def wrap_attention(attend: Any) -> Any:
-        def function(*args: Any, **kwargs: Any) -> Any:
-            arguments = dict(zip(_ATTENTION, args, strict=False)) | kwargs
-            recorder.mask(bool(arguments.pop("dropout_p", 0.0)))
-            qkv = [arguments.pop(name) for name in _ATTENTION[:3]]
-            return attend(*qkv, **arguments)
-
-        return function
+    def wrap_attention(attend: Any, *args: Any, **kwargs: Any) -> Any:
+        arguments = dict(zip(_ATTENTION, args, strict=False)) | kwargs
+        recorder.mask(bool(arguments.pop("dropout_p", 0.0)))
+        qkv = [arguments.pop(name) for name in _ATTENTION[:3]]
+        return attend(*qkv, **arguments)
 
     for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout"):
-        instead(functional, name, wrap_dropout)
+        instead(functional, name, skip)
     instead(functional, "scaled_dot_product_attention", wrap_attention)
 
 
 def _gradients(recorder: ScriptRecorder) -> None:
     """Patch `backward`, gradient clipping and the classification losses to report their calls."""
 
-    def wrap_clip(clip: Any) -> Any:
-        def function(parameters: Any, *args: Any, **kwargs: Any) -> Any:
-            params = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-            threshold: Any = args[0] if args else kwargs.get("max_norm", kwargs.get("clip_value"))
-            return recorder.clip(params, float(threshold), partial(clip, params, *args, **kwargs))
+    def wrap_clip(clip: Any, parameters: Any, *args: Any, **kwargs: Any) -> Any:
+        params = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+        threshold: Any = args[0] if args else kwargs.get("max_norm", kwargs.get("clip_value"))
+        return recorder.clip(params, float(threshold), partial(clip, params, *args, **kwargs))
 
-        return function
-
-    def wrap_loss(loss: Any) -> Any:
-        signature = inspect.signature(loss)
-
-        def function(*args: Any, **kwargs: Any) -> Any:
-            if torch.is_grad_enabled():
-                bound = signature.bind(*args, **kwargs)
-                bound.apply_defaults()
-                recorder.count(**bound.arguments)
-            return loss(*args, **kwargs)
-
-        return function
+    def wrap_loss(loss: Any, *args: Any, **kwargs: Any) -> Any:
+        if torch.is_grad_enabled():
+            bound = inspect.signature(loss).bind(*args, **kwargs)
+            bound.apply_defaults()
+            recorder.count(**bound.arguments)
+        return loss(*args, **kwargs)
 
     _before(Tensor, "backward", lambda loss, *_, **__: recorder.backward(loss))
     for name in ("clip_grad_norm_", "clip_grad_value_"):
@@ -199,10 +169,10 @@ def _gradients(recorder: ScriptRecorder) -> None:
 
 def _seeds(recorder: ScriptRecorder) -> None:
     """Patch the seeding functions of torch, random and NumPy so that seeds can be replayed."""
+
+    def wrap(key: str, set_seed: Any, *args: Any, **kwargs: Any) -> Any:
+        return set_seed(*recorder.seed(key, args), **kwargs)
+
     libraries: Any = ((torch, "manual_seed"), (random, "seed"), (np.random, "seed"))
     for library, name in (*libraries, (np.random, "default_rng")):
-
-        def wrap(seed: Any, key: str = f"{library.__name__}.{name}") -> Any:
-            return lambda *args, **kwargs: seed(*recorder.seed(key, args), **kwargs)
-
-        instead(library, name, wrap)
+        instead(library, name, partial(wrap, f"{library.__name__}.{name}"))

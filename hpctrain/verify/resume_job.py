@@ -131,62 +131,48 @@ class JobRecorder:
         with torch.no_grad():
             return Walk(script_variables(), self._given)
 
-    def _tracking_begins(self, create: Any) -> Any:
+    def _tracking_begins(self, create: Any, manager: Any, *args: Any, **kwargs: Any) -> None:
         """Wrap the resume manager's constructor to capture the objects given to `track`."""
+        _, models, objects, *_ = args
+        if self._tracking is not None:
+            self.end()  # a second training; the scratch run folder holds one
+        self._tracking, self._given = manager, dict(objects)
+        for number, model in enumerate(models):  # a trainer may hold them out of sight
+            self._given.setdefault(f"model{number or ''}", model.given)
+            self._given.setdefault(f"optimizer{number or ''}", model.optimizer)
+        create(manager, *args, **kwargs)
 
-        def __init__(manager: Any, comm: Any, models: Any, objects: Any, *a: Any, **k: Any) -> None:
-            if self._tracking is not None:
-                self.end()  # a second training; the scratch run folder holds one
-            self._tracking, self._given = manager, dict(objects)
-            for number, model in enumerate(models):  # a trainer may hold them out of sight
-                self._given.setdefault(f"model{number or ''}", model.given)
-                self._given.setdefault(f"optimizer{number or ''}", model.optimizer)
-            create(manager, comm, models, objects, *a, **k)
-
-        return __init__
-
-    def _between(self, original: Any) -> Any:
+    def _between(self, original: Any, *args: Any, **kwargs: Any) -> None:
         """Wrap the batch boundary to snapshot the script's state at its start and at a stop."""
+        self.moved_s = time.monotonic()
+        try:
+            original(*args, **kwargs)
+        except SystemExit:
+            self.trace.at_stop = self._walk().found
+            raise
+        if not self._began_s:
+            self._began_s, self._update = time.monotonic(), Update()
+            self.trace.at_start = self._walk().found
 
-        def function(*args: Any, **kwargs: Any) -> None:
-            self.moved_s = time.monotonic()
-            try:
-                original(*args, **kwargs)
-            except SystemExit:
-                self.trace.at_stop = self._walk().found
-                raise
-            if not self._began_s:
-                self._began_s, self._update = time.monotonic(), Update()
-                self.trace.at_start = self._walk().found
-
-        return function
-
-    def _called(self, call: Any) -> Any:
+    def _called(self, call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         """Wrap `nn.Module.__call__` to record the inputs of each outermost forward pass."""
-
-        def __call__(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-            if self._computing or torch_compat.backward_pass_id() is not None:
-                return call(module, *args, **kwargs)
-            self.moved_s = time.monotonic()
-            if torch.is_grad_enabled() and next(module.parameters(), None) is not None:
-                self.trace.half_precision |= any(map(torch.is_autocast_enabled, ("cpu", "cuda")))
-                tensors = [t for t in tensors_of((args, kwargs)) if isinstance(t, Tensor)]
-                self._update.inputs += _values(t for t in tensors if t.grad_fn is None)
-                self._computing += 1
-                try:
-                    return call(module, *args, **kwargs)
-                finally:
-                    self._computing -= 1
+        if self._computing or torch_compat.backward_pass_id() is not None:
             return call(module, *args, **kwargs)
+        self.moved_s = time.monotonic()
+        if torch.is_grad_enabled() and next(module.parameters(), None) is not None:
+            self.trace.half_precision |= any(map(torch.is_autocast_enabled, ("cpu", "cuda")))
+            tensors = [t for t in tensors_of((args, kwargs)) if isinstance(t, Tensor)]
+            self._update.inputs += _values(t for t in tensors if t.grad_fn is None)
+            self._computing += 1
+            try:
+                return call(module, *args, **kwargs)
+            finally:
+                self._computing -= 1
+        return call(module, *args, **kwargs)
 
-        return __call__
-
-    def _backward(self, backward: Any) -> Any:
-        def function(loss: Tensor, *args: Any, **kwargs: Any) -> Any:
-            self._update.losses += _values([loss])
-            return backward(loss, *args, **kwargs)
-
-        return function
+    def _backward(self, backward: Any, loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+        self._update.losses += _values([loss])
+        return backward(loss, *args, **kwargs)
 
     def _before_step(self, *_: Any) -> None:
         self._stepping += 1  # one optimizer may step another
@@ -234,11 +220,7 @@ def _seed(seed: int) -> None:
     random.seed(seed)
     np.random.seed(seed)  # noqa: NPY002 - scripts draw from the global generator
     seeds = itertools.count(seed << 20)
-
-    def seeding(create: Any) -> Any:
-        return lambda seed=None: create(next(seeds) if seed is None else seed)
-
-    instead(np.random, "default_rng", seeding)
+    instead(np.random, "default_rng", lambda f, seed=None: f(next(seeds) if seed is None else seed))
 
 
 def main(folder: Path, limit_s: float, argv: list[str]) -> None:

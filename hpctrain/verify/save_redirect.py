@@ -23,10 +23,10 @@ class FileListener(Protocol):
         """Handle the script's read of a redirected file."""
 
 
-def instead(owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
-    """Replace the function `owner.name` with `wrap(original)`. Local."""
+def instead(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Patch `owner.name` so that a call runs `wrapper(original, *args, **kwargs)`. Local."""
     original = getattr(owner, name)
-    setattr(owner, name, wraps(original)(wrap(original)))
+    setattr(owner, name, wraps(original)(lambda *args, **kw: wrapper(original, *args, **kw)))
 
 
 def divert_files(listener: FileListener, folder: Path) -> None:
@@ -47,34 +47,23 @@ def divert_files(listener: FileListener, folder: Path) -> None:
         listener.saved(redirect(file), os.path.basename(file))
         return redirect(file)
 
-    def wrap_save(save: Any) -> Any:
-        def function(obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-            return save(obj, target(f) if isinstance(f, str | os.PathLike) else f, *args, **kwargs)
+    def wrap_save(save: Any, obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
+        return save(obj, target(f) if isinstance(f, str | os.PathLike) else f, *args, **kwargs)
 
-        return function
+    def wrap_load(load: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
+        if was_saved(f):
+            listener.loaded(f := redirect(f))
+        return load(f, *args, **kwargs)
 
-    def wrap_load(load: Any) -> Any:
-        def function(f: Any, *args: Any, **kwargs: Any) -> Any:
-            if was_saved(f):
-                listener.loaded(f := redirect(f))
-            return load(f, *args, **kwargs)
+    def wrap_move(move: Any, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
+        if not was_saved(src):
+            return move(src, dst, *args, **kwargs)
+        if os.path.isdir(dst):
+            dst = os.path.join(dst, os.path.basename(src))
+        return move(redirect(src), target(dst), *args, **kwargs) and dst
 
-        return function
-
-    def wrap_move(move: Any) -> Any:
-        def function(src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
-            if not was_saved(src):
-                return move(src, dst, *args, **kwargs)
-            if os.path.isdir(dst):
-                dst = os.path.join(dst, os.path.basename(src))
-            return move(redirect(src), target(dst), *args, **kwargs) and dst
-
-        return function
-
-    def wrap_path(use: Any) -> Any:
-        return lambda path, *args, **kw: use(
-            redirect(path) if was_saved(path) else path, *args, **kw
-        )
+    def wrap_path(use: Any, path: Any, *args: Any, **kwargs: Any) -> Any:
+        return use(redirect(path) if was_saved(path) else path, *args, **kwargs)
 
     instead(torch, "save", wrap_save)
     instead(torch, "load", wrap_load)
@@ -87,4 +76,4 @@ def divert_files(listener: FileListener, folder: Path) -> None:
     instead(os.path, "getsize", wrap_path)
     queries: Any = ((os.path, "exists"), (os.path, "isfile"), (Path, "exists"), (Path, "is_file"))
     for owner, name in queries:
-        instead(owner, name, lambda f: lambda file, **kw: was_saved(file) or f(file, **kw))
+        instead(owner, name, lambda f, file, **kw: was_saved(file) or f(file, **kw))

@@ -33,26 +33,23 @@ def shorten_epochs(updates: int, passes: int, on_shortened: Callable[[], None]) 
     """
     patched: set[type] = set()
 
-    def wrap_init(create: Any) -> Any:
-        def __init__(loader: Any, *args: Any, **kwargs: Any) -> None:
-            create(loader, *args, **kwargs)
-            sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-            parts = (loader, sampler, getattr(sampler, "sampler", None))
-            is_stateful = any(hasattr(part, "load_state_dict") for part in parts)
-            if isinstance(loader.dataset, IterableDataset) or is_stateful:
-                return
-            try:
-                length, attributes = len(sampler), vars(sampler)
-            except (TypeError, NotImplementedError):  # endless, or a plain list
-                return
-            if length > (batches := updates * passes + length % passes):
-                if type(sampler) not in patched:
-                    patched.add(type(sampler))
-                    _obey_marks(type(sampler))
-                attributes[_MARK] = batches
-                on_shortened()
-
-        return __init__
+    def wrap_init(create: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+        create(loader, *args, **kwargs)
+        sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+        parts = (loader, sampler, getattr(sampler, "sampler", None))
+        is_stateful = any(hasattr(part, "load_state_dict") for part in parts)
+        if isinstance(loader.dataset, IterableDataset) or is_stateful:
+            return
+        try:
+            length, attributes = len(sampler), vars(sampler)
+        except (TypeError, NotImplementedError):  # endless, or a plain list
+            return
+        if length > (batches := updates * passes + length % passes):
+            if type(sampler) not in patched:
+                patched.add(type(sampler))
+                _obey_marks(type(sampler))
+            attributes[_MARK] = batches
+            on_shortened()
 
     instead(DataLoader, "__init__", wrap_init)
 
@@ -70,5 +67,5 @@ def _obey_marks(cls: type) -> None:
         yield from islice(indices, batches)
         deque(islice(indices, _DRAINED), maxlen=0)
 
-    instead(cls, "__len__", lambda f: lambda s: min(f(s), limit(s) or f(s)))
-    instead(cls, "__iter__", lambda f: lambda s: cut(f(s), limit(s)) if limit(s) else f(s))
+    instead(cls, "__len__", lambda f, s: min(f(s), limit(s) or f(s)))
+    instead(cls, "__iter__", lambda f, s: cut(f(s), limit(s)) if limit(s) else f(s))

@@ -85,6 +85,9 @@ class ScriptState:
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
         self.loaders = {name: obj for name, obj in saved.items() if isinstance(obj, TrackedLoader)}
         self.kept = {name: self._kept(name, obj, sharded) for name, obj in saved.items()}
+        self._optimizer_adapters = {
+            name: a for name, a in self.kept.items() if isinstance(a, KeptOptimizer)
+        }
 
     def _savable(self, name: str, value: Any, comm: Communicator, rng: LoopRandomState) -> Any:
         """Return the object, or an adapter that gives it a `state_dict()`."""
@@ -127,10 +130,7 @@ class ScriptState:
     @property
     def trained(self) -> list[str]:
         """The checkpoint components of models and optimizers, whose values must stay finite."""
-        optimizers = [
-            name for name, adapter in self.kept.items() if isinstance(adapter, KeptOptimizer)
-        ]
-        return [*(f"model.{number}" for number in range(len(self.models))), *optimizers]
+        return [*(f"model.{n}" for n in range(len(self.models))), *self._optimizer_adapters]
 
     def parts(self) -> dict[str, State]:
         """Return the current state by checkpoint component; tensors are not copied. Collective."""
@@ -143,24 +143,19 @@ class ScriptState:
                 self._warnings.warn("state", f"{name} is not saved completely: {reason}")
         parts = self._placed(parts)
         if self.replicas is not None:
-            parts["replicas"] = State(
-                counters={"of_rank": " ".join(map(str, self.replicas.of_rank))}
-            )
+            replica_of_rank = " ".join(map(str, self.replicas.of_rank))
+            parts["replicas"] = State(counters={"of_rank": replica_of_rank})
         return parts
 
     def large_parts(self) -> dict[str, State]:
         """Return the module and optimizer states, for which staging memory is reserved. Local."""
         parts = {name: module_state(module) for name, module in self.modules.items()}
-        optimizers = {
-            n: adapter for n, adapter in self.kept.items() if isinstance(adapter, KeptOptimizer)
-        }
-        return self._placed(parts | {name: adapter.state() for name, adapter in optimizers.items()})
+        parts |= {name: adapter.state() for name, adapter in self._optimizer_adapters.items()}
+        return self._placed(parts)
 
     def expectations(self, parts: Mapping[str, State]) -> dict[str, Expectation]:
         """Return how each checkpoint component is checked for equality across ranks. Local."""
-        optimizers = [
-            adapter.kept for adapter in self.kept.values() if isinstance(adapter, KeptOptimizer)
-        ]
+        optimizers = [adapter.kept for adapter in self._optimizer_adapters.values()]
         trained = {id(p) for opt in optimizers for g in opt.param_groups for p in g["params"]}
         # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
         sharded = set(self.trained) | {
@@ -228,9 +223,7 @@ class ScriptState:
         Raises:
             ConfigError: A component could not be restored; the message gives the cause.
         """
-        optimizers = {
-            n: adapter for n, adapter in self.kept.items() if isinstance(adapter, KeptOptimizer)
-        }
+        optimizers = self._optimizer_adapters
         for name, adapter in self.kept.items():
             if name in parts.keys() - optimizers.keys() and not (at_batch and name in self.loaders):
                 with _restoring(checkpoint, name):

@@ -128,10 +128,13 @@ def test_a_shortened_loader_has_the_length_that_it_gives(monkeypatch):
 
 
 def test_a_saved_file_is_renamed_and_copied_in_the_scratch_folder(tmp_path, monkeypatch):
-    def instead(owner, name, make):
-        monkeypatch.setattr(owner, name, make(getattr(owner, name)))
+    patch = save_redirect.instead
 
-    monkeypatch.setattr(save_redirect, "instead", instead)
+    def patch_until_teardown(owner, name, wrapper):
+        monkeypatch.setattr(owner, name, getattr(owner, name))
+        patch(owner, name, wrapper)
+
+    monkeypatch.setattr(save_redirect, patch.__name__, patch_until_teardown)
     monkeypatch.chdir(tmp_path)
     save_redirect.divert_files(ScriptRecorder(1, 1, values=False, end=print), tmp_path / "aside")
     torch.save(7, "last.tmp")
