@@ -79,7 +79,7 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
         ) from None
     except UnicodeDecodeError:
         raise DataError(
-            f'{path}: is not UTF-8; for Windows files: data.options = {{ encoding = "cp1252" }}'
+            f'{path}: is not UTF-8; if from Windows: data.options = {{ encoding = "cp1252" }}'
         ) from None
     except pandas.errors.EmptyDataError:
         raise DataError(f"{path}: is empty; it needs a line of column names, then rows") from None
