@@ -8,7 +8,7 @@ cd "$PBS_O_WORKDIR" && source .venv/bin/activate || exit  # your modules and env
 out=runs/my
 walltime=$(qstat -f "$PBS_JOBID" | awk '$1 == "Resource_List.walltime" {print $3}')
 
-# qdel and a preemption send SIGTERM. The ranks then save, so Open MPI and its ssh must stay.
+# qdel and a preemption send SIGTERM. The ranks then checkpoint, so mpirun and ssh must survive it.
 trap 'cancelled=yes' TERM  # after a preemption PBS requeues the job itself
 export {OMPI_MCA_plm_rsh,PRTE_MCA_plm_ssh}_agent="env --block-signal=TERM ${OMPI_MCA_plm_rsh_agent:-ssh}"
 env --block-signal=TERM "$(command -v mpirun)" -n "$(wc -l <"$PBS_NODEFILE")" \

@@ -4,7 +4,7 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task=4
 #SBATCH --time=04:00:00
-#SBATCH --signal=USR1@300  # the ranks save and stop 5 minutes before the time limit
+#SBATCH --signal=USR1@300  # the ranks checkpoint and exit 5 minutes before the time limit
 #SBATCH --requeue
 #SBATCH --open-mode=append
 source .venv/bin/activate || exit  # your modules and environment
@@ -16,7 +16,7 @@ srun --mpi=pmix --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --wa
     hpctrain train my.toml --out="$out" --resume=auto
 code=$?
 
-# 75: stopped early with a checkpoint. `hpctrain stop` leaves the file STOP. At most 20 starts.
+# 75: stopped early with a checkpoint. `hpctrain stop` leaves the file STOP. At most 20 attempts.
 if [[ $code = 75 && -z $cancelled && ! -e $out/STOP && ${SLURM_RESTART_COUNT:-0} -lt 19 ]]; then
     scontrol requeue "$SLURM_JOB_ID"
 fi

@@ -1,8 +1,8 @@
-"""Job scripts as files: what `hpctrain submit --dry-run` prints for the commands below.
+"""Generates the golden job scripts: the output of `hpctrain submit --dry-run` for each command.
 
-    python tests/golden_jobs.py        # from the repository's root: write them anew
+    python tests/golden_jobs.py        # from the repository's root: regenerate them
 
-A test renders them again and compares every byte. One for each scheduler is shown in jobs/.
+A test renders them again and compares every byte. One for each scheduler is published in jobs/.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ COMMANDS = {
 
 
 def folder(name: str) -> Path:
-    """Where the script of this name is."""
+    """Return the folder that holds the golden script of this name."""
     return ROOT / ("jobs" if name in SHOWN else "tests/golden/jobs")
 
 
@@ -53,22 +53,22 @@ def rendered(arguments: str) -> str:
     from hpctrain.cli.main import run_command_line
     from hpctrain.launch.job_spec import Program
 
-    words = ["submit", "--dry-run", *arguments.split()]
+    argv = ["submit", "--dry-run", *arguments.split()]
     program = Program(path="/home/me/hpctrain/bin")
     printed = io.StringIO()
     with (
         mock.patch("hpctrain.launch.job_request.this_program", return_value=program),
-        mock.patch.object(sys, "argv", ["hpctrain", *words]),
+        mock.patch.object(sys, "argv", ["hpctrain", *argv]),
         mock.patch.dict(os.environ, {"PATH": "/nowhere", "HOME": str(ROOT)}, clear=True),
         contextlib.redirect_stdout(printed),
     ):
-        here = os.getcwd()
+        cwd = os.getcwd()
         os.chdir(ROOT)
         try:
-            code = run_command_line(words)
+            code = run_command_line(argv)
         finally:
-            os.chdir(here)
-    assert code == 0, f"hpctrain {' '.join(words)} ended with {code}"
+            os.chdir(cwd)
+    assert code == 0, f"hpctrain {' '.join(argv)} ended with {code}"
     return printed.getvalue()
 
 

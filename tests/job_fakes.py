@@ -1,4 +1,4 @@
-"""Programs that stand in for launchers, SLURM's commands and hpctrain when job scripts are run.
+"""Fake launchers, SLURM commands and hpctrain, for running job scripts in tests.
 
 `hpctrain` takes one word of a plan per start:
 
@@ -72,7 +72,7 @@ exit "$(cat "$FAKE/${0##*/}-code" 2>/dev/null || echo 0)"
 
 
 class Fakes:
-    """A folder of such programs, and what they were called with."""
+    """A folder of fake executables that record the arguments they are called with."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -84,38 +84,38 @@ class Fakes:
             self.add(name, text)
 
     def add(self, name: str, text: str = COMMAND) -> None:
-        """Put a program there; by default one that records its words."""
+        """Add a fake program; by default one that only records its arguments."""
         (self.bin / name).write_text(text)
         (self.bin / name).chmod(0o755)
 
     def plan(self, *steps: str | int) -> None:
-        """What hpctrain does, start by start; the counting begins anew."""
+        """Set the fake hpctrain's action for each of its launches, and reset the launch count."""
         (self.folder / "plan").write_text("".join(f"{step}\n" for step in steps))
         (self.folder / "starts").unlink(missing_ok=True)
 
     @property
     def starts(self) -> int:
-        """How often hpctrain was started."""
+        """Return how often the fake hpctrain was launched."""
         path = self.folder / "starts"
         return int(path.read_text()) if path.exists() else 0
 
     def words(self, name: str) -> list[str]:
-        """Words a program was called with; of several calls, one after the other."""
+        """Return the arguments that a fake program received, concatenated over all calls."""
         path = self.folder / name
         data = path.read_bytes() if path.exists() else b""
         return [os.fsdecode(word) for word in data.split(b"\0")[:-1]]
 
     def arguments(self, start: int = 1) -> list[str]:
-        """Words of one start of hpctrain."""
+        """Return the arguments of one launch of the fake hpctrain."""
         return self.words(f"arguments-{start}")
 
     def environment(self, start: int = 1) -> dict[str, str]:
-        """Variables of one start of hpctrain."""
+        """Return the environment variables of one launch of the fake hpctrain."""
         pairs = (word.partition("=") for word in self.words(f"environment-{start}"))
         return {name: value for name, _, value in pairs}
 
-    def variables(self, **more: object) -> dict[str, str]:
-        """The environment of a SLURM batch script, as far as ours look at it."""
+    def variables(self, **extra: object) -> dict[str, str]:
+        """Return the part of a SLURM batch script's environment that the job scripts read."""
         return {
             "PATH": f"{self.bin}:{system_path()}",
             "FAKE": str(self.folder),
@@ -125,25 +125,25 @@ class Fakes:
             "SLURM_JOB_NUM_NODES": "2",
             "SLURM_CPUS_PER_TASK": "3",
             "SLURMD_NODENAME": "n1",
-            **{name: str(value) for name, value in more.items()},
+            **{name: str(value) for name, value in extra.items()},
         }
 
-    def start(self, script: str, cwd: Path, **more: object) -> subprocess.Popen[str]:
+    def start(self, script: str, cwd: Path, **extra: object) -> subprocess.Popen[str]:
         """Start a job script as SLURM's batch step does."""
         path = self.folder / "script"
         path.write_bytes(os.fsencode(script))
         return subprocess.Popen(
             ["bash", str(path)],
             cwd=cwd,
-            env=self.variables(**more),
+            env=self.variables(**extra),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
         )
 
-    def run(self, script: str, cwd: Path, **more: object) -> tuple[int, str]:
-        """Exit code and output of a job script."""
-        process = self.start(script, cwd, **more)
-        said, _ = process.communicate(timeout=30)
-        return process.returncode, said
+    def run(self, script: str, cwd: Path, **extra: object) -> tuple[int, str]:
+        """Run a job script to its end; return its exit code and output."""
+        process = self.start(script, cwd, **extra)
+        output, _ = process.communicate(timeout=30)
+        return process.returncode, output

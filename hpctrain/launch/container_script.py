@@ -48,7 +48,7 @@ done
 "${command[@]}" 9>&-
 code=$?
 trap "" TERM
-flock --unlock 9 && flock --wait 10 9 && flock --unlock 9 &&  # wait for the node's last rank
+flock --unlock 9 && flock --wait 10 9 && flock --unlock 9 &&  # wait for the last rank of the node
     rm -rf "$folder" 2>/dev/null
 exit "$code"'
 if [ -n "$preemptible" ] && [ -f "$image" ]; then

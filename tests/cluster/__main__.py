@@ -21,8 +21,8 @@ EXAMPLES = """examples, as root and with the environment active:
 """
 
 
-def parse(words: list[str]) -> argparse.Namespace:
-    """What is asked for. The command after the first -- is taken as it is, with a -- of its own."""
+def parse(argv: list[str]) -> argparse.Namespace:
+    """Parse the arguments. Everything after the first -- is the command, and is left unchanged."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.cluster",
         description=__doc__,
@@ -44,75 +44,75 @@ def parse(words: list[str]) -> argparse.Namespace:
     run.add_argument("--per-node", type=int, help="ranks on each node; default: spread evenly")
     on = commands.add_parser("on", help="run a command on one node (node1, ..., head)")
     on.add_argument("node")
-    for one in (run, on):
-        one.add_argument("words", nargs="*", metavar="-- COMMAND")
+    for subparser in (run, on):
+        subparser.add_argument("words", nargs="*", metavar="-- COMMAND")
     commands.add_parser("bytes", help="what crossed each node's link so far")
     for name, text in (("kill", "a node loses its power"), ("start", "a killed node comes back")):
         commands.add_parser(name, help=text).add_argument("node")
     commands.add_parser("down", help="end everything and remove the cluster's folder")
-    cut = words.index("--") if "--" in words else len(words)
-    given = parser.parse_args(words[:cut])
-    if given.command in ("run", "on"):
-        given.words += words[cut + 1 :]
-        if not given.words:
-            parser.error(f"{given.command}: give the command after --")
-    return given
+    cut = argv.index("--") if "--" in argv else len(argv)
+    args = parser.parse_args(argv[:cut])
+    if args.command in ("run", "on"):
+        args.words += argv[cut + 1 :]
+        if not args.words:
+            parser.error(f"{args.command}: give the command after --")
+    return args
 
 
 def main() -> int:
-    given = parse(sys.argv[1:])
+    args = parse(sys.argv[1:])
     try:
-        return _do(given)
+        return _do(args)
     except (ClusterError, ValueError) as error:
         print(f"tests.cluster: {error}", file=sys.stderr)
         return 1
 
 
-def _do(given: argparse.Namespace) -> int:
-    folder = Path("/tmp", f"cluster-{given.name}")
+def _do(args: argparse.Namespace) -> int:
+    folder = Path("/tmp", f"cluster-{args.name}")
     cluster = Cluster.find(folder)
-    if given.command == "up":
+    if args.command == "up":
         if cluster:
-            raise ClusterError(f"{given.name} is up already: end it with `down` first")
+            raise ClusterError(f"{args.name} is up already: end it with `down` first")
         Cluster.sweep(folder)
         cluster = Cluster.up(
-            given.nodes,
-            given.rate,
-            switches=given.switches,
-            uplink=given.uplink,
+            args.nodes,
+            args.rate,
+            switches=args.switches,
+            uplink=args.uplink,
             folder=folder,
-            shared=given.share,
+            shared=args.share,
             lasting=True,
         )
         for link in cluster.links:
             print(link)
-        if given.slurm:
+        if args.slurm:
             Slurm(cluster).__enter__()
             print("SLURM is up: python -m tests.cluster on head -- sinfo")
-        print(f"{given.nodes} nodes are up; state in {folder}")
+        print(f"{args.nodes} nodes are up; state in {folder}")
         return 0
     if not cluster:
         Cluster.sweep(folder)
-        if given.command == "down":
-            print(f"no cluster {given.name} is up")
+        if args.command == "down":
+            print(f"no cluster {args.name} is up")
             return 0
-        raise ClusterError(f"no cluster {given.name} is up: python -m tests.cluster up")
-    if given.command == "down":
+        raise ClusterError(f"no cluster {args.name} is up: python -m tests.cluster up")
+    if args.command == "down":
         cluster.down()
-    elif given.command == "bytes":
+    elif args.command == "bytes":
         for node, (sent, received) in cluster.link_bytes().items():
             print(f"{node}  sent {sent:>15,}  received {received:>15,}")
-    elif given.command == "kill":
-        cluster.kill_node(given.node)
-    elif given.command == "start":
-        cluster.start_node(given.node)
+    elif args.command == "kill":
+        cluster.kill_node(args.node)
+    elif args.command == "start":
+        cluster.start_node(args.node)
     else:
-        words, node = given.words, HEAD
-        if given.command == "run":
-            words = cluster.mpirun(words, given.n, given.per_node)
+        argv, node = args.words, HEAD
+        if args.command == "run":
+            argv = cluster.mpirun(argv, args.n, args.per_node)
         else:
-            node = given.node
-        return _wait(cluster.start(words, node=node, cwd=Path.cwd()))
+            node = args.node
+        return _wait(cluster.start(argv, node=node, cwd=Path.cwd()))
     return 0
 
 

@@ -1,4 +1,4 @@
-"""A cluster on this machine, seen from outside: start it, run commands on it, end it.
+"""The controlling side of a virtual cluster on this machine: start it, run commands, stop it.
 
 with Cluster.up(nodes=4, rate="1gbit") as cluster:
     cluster.run(["python", "-c", "..."], ranks=4, per_node=1)
@@ -31,11 +31,11 @@ _TOOLS = {
 
 
 class ClusterError(RuntimeError):
-    """The cluster cannot be had here, or something went wrong with it; says what to do."""
+    """The virtual cluster is unavailable or has failed; the message gives a remedy."""
 
 
 def missing() -> str | None:
-    """Why no virtual cluster can be started here, None if it can."""
+    """Return the reason why no virtual cluster can be started here, or None if it can."""
     if os.geteuid() != 0:
         return "a virtual cluster needs root (network namespaces and link shaping); use sudo"
     lacking = sorted({package for tool, package in _TOOLS.items() if not shutil.which(tool)})
@@ -93,8 +93,8 @@ class Cluster:
         for part in ("pids", "tmp"):
             (home / part).mkdir(parents=True, exist_ok=True)
         home.chmod(0o755)
-        seen = (ROOT, Path(sys.prefix), Path(sys.base_prefix), Path.cwd(), *shared)
-        plan = Plan(str(home), nodes, rate, switches, uplink, data_rate, tuple(map(str, seen)))
+        visible = (ROOT, Path(sys.prefix), Path(sys.base_prefix), Path.cwd(), *shared)
+        plan = Plan(str(home), nodes, rate, switches, uplink, data_rate, tuple(map(str, visible)))
         plan.save()
         plan.path("hosts").write_text(plan.hosts_text())
         agent = plan.path("agent")
@@ -166,13 +166,13 @@ class Cluster:
         shutil.rmtree(self.plan.folder, ignore_errors=True)
 
     def environment(self, extra: Mapping[str, str] = {}) -> dict[str, str]:  # noqa: B006
-        """What a login on this cluster would set: MPI and SLURM find their way."""
-        found = {**os.environ, **launchers.environment(self.plan), **extra}
+        """Return the login environment of this cluster, which configures MPI and SLURM."""
+        variables = {**os.environ, **launchers.environment(self.plan), **extra}
         if self.plan.slurm_conf.exists():
-            found |= {"SLURM_CONF": str(self.plan.slurm_conf)}
+            variables |= {"SLURM_CONF": str(self.plan.slurm_conf)}
             # Each node numbers its processes on its own, and SLURM's PMIx was built with munge.
-            found |= {"PMIX_MCA_gds": "hash", "PMIX_MCA_psec": "native"}
-        return found
+            variables |= {"PMIX_MCA_gds": "hash", "PMIX_MCA_psec": "native"}
+        return variables
 
     def start(
         self,
@@ -186,19 +186,19 @@ class Cluster:
         """Start a command on a node; it dies with this process. `signal` reaches it."""
         enter = ["nsenter", "--target", str(self.pid), "--net", "--uts", "--mount", "--pid"]
         tied = ["setpriv", "--pdeathsig", "KILL", "--"]
-        words = list(command)
+        argv = list(command)
         if node != HEAD:
-            words = [str(self.plan.path("agent")), node, shlex.join(words)]
-        inside = [*enter, "--wd=" + str(cwd or ROOT), *tied, *words]
+            argv = [str(self.plan.path("agent")), node, shlex.join(argv)]
+        inside = [*enter, "--wd=" + str(cwd or ROOT), *tied, *argv]
         return subprocess.Popen(  # type: ignore[call-overload, no-any-return]
             inside, cwd=cwd or ROOT, env=self.environment(extra), text=True, **streams
         )
 
     def on(
-        self, node: str, command: Sequence[str], *, timeout_s: float = 120, **more: object
+        self, node: str, command: Sequence[str], *, timeout_s: float = 120, **options: object
     ) -> str:
         """Run a command on a node; its output. Raises ClusterError on any other code than 0."""
-        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT} | more
+        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT} | options
         process = self.start(command, node=node, **streams)  # type: ignore[arg-type]
         return _finish(process, command, timeout_s)
 
@@ -209,15 +209,15 @@ class Cluster:
         ranks: int,
         per_node: int | None = None,
         timeout_s: float = 300,
-        **more: object,
+        **options: object,
     ) -> str:
         """Run ranks with mpirun from the head; the output. ClusterError if they fail."""
-        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT} | more
+        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT} | options
         process = self.start(self.mpirun(command, ranks, per_node), **streams)  # type: ignore[arg-type]
         return _finish(process, command, timeout_s)
 
     def mpirun(self, command: Sequence[str], ranks: int, per_node: int | None = None) -> list[str]:
-        """The words that start ranks on this cluster, given to `start` on the head."""
+        """Return the mpirun command line for this cluster, to pass to `start` on the head node."""
         return [*launchers.words(self.plan, ranks, per_node), *command]
 
     @staticmethod
@@ -227,7 +227,7 @@ class Cluster:
             os.kill(child, number)
 
     def kill_node(self, name: str) -> None:
-        """As if its power failed: nothing that it might still say reaches anybody."""
+        """Simulate a power failure of a node: it sends no further packets."""
         pid = self.plan.pid(name)
         self.set_link(name, "down")
         self.plan.path("pids", name).unlink()
@@ -283,7 +283,7 @@ def _children(pid: int) -> list[int]:
 
 
 def _started(pid: int) -> str | None:
-    """When a process started (ticks), None if it is gone; tells apart reused numbers."""
+    """Return a process's start time in ticks, or None if it is gone; detects reused PIDs."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     except (FileNotFoundError, ProcessLookupError):

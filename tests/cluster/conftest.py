@@ -1,4 +1,4 @@
-"""One virtual cluster for all tests of this room."""
+"""Fixtures that share one virtual cluster among all tests of this folder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What runs inside: process 1 of the cluster (its head) and process 1 of each node.
+"""The init processes (PID 1) of the virtual cluster's head and of each of its nodes.
 
     python -m tests.cluster.inside head FOLDER         started in fresh namespaces by cluster.py
     python -m tests.cluster.inside node FOLDER NAME    started in fresh namespaces by start_node
@@ -126,7 +126,7 @@ def _add_data_link(plan: Plan, name: str, pid: str) -> None:
 
 
 def run_node(plan: Plan, name: str) -> None:
-    """Process 1 of a node: private folders, then nothing but burying the dead."""
+    """Run PID 1 of a node: mount its private folders, then only reap orphaned processes."""
     _furnish(plan, name)
     print("READY", flush=True)
     os.close(1)
@@ -146,21 +146,21 @@ def _shape(plan: Plan, device: str, rate: str, prefix: list[str]) -> None:
     """
     bursts = {
         limit: _burst(limit)
-        for one in (plan.rate, plan.uplink, plan.data_rate or "none")
-        if (limit := bits_per_s(one))
+        for other_rate in (plan.rate, plan.uplink, plan.data_rate or "none")
+        if (limit := bits_per_s(other_rate))
     }
     if bursts:
         size = str(min(bursts.values()) * 4 // 5)
         _ip("link", "set", "dev", device, "gso_max_size", size, prefix=prefix)
-    if own := bits_per_s(rate):
-        limit = ["rate", rate, "burst", str(bursts[own]), "latency", "100ms"]
+    if link_bits := bits_per_s(rate):
+        limit = ["rate", rate, "burst", str(bursts[link_bits]), "latency", "100ms"]
         _run([*prefix, "tc", "qdisc", "add", "dev", device, "root", "tbf", *limit])
 
 
 def _burst(bits: float) -> int:
     """Bytes that may pass at once through a link of so many bits per second."""
-    least, most = _BURST_BYTES
-    return int(min(max(bits / 8 * _BURST_S, least), most))
+    least, largest = _BURST_BYTES
+    return int(min(max(bits / 8 * _BURST_S, least), largest))
 
 
 def _furnish(plan: Plan, name: str) -> None:
@@ -198,12 +198,12 @@ def _show_own_interfaces() -> None:
 
 def _route(plan: Plan, name: str, device: str, prefix: list[str]) -> None:
     """Reach the other nodes with the congestion control that most systems use."""
-    words = ["src", plan.address(name), "congctl", "cubic"]
-    _ip("route", "replace", NETWORK, "dev", device, *words, prefix=prefix)
+    argv = ["src", plan.address(name), "congctl", "cubic"]
+    _ip("route", "replace", NETWORK, "dev", device, *argv, prefix=prefix)
 
 
-def _ip(*words: str, prefix: list[str] | None = None) -> None:
-    _run([*(prefix or []), "ip", *words])
+def _ip(*argv: str, prefix: list[str] | None = None) -> None:
+    _run([*(prefix or []), "ip", *argv])
 
 
 def _run(command: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""A shared file system as nodes of big clusters see it: changes of others come late, flushes last.
+"""A FUSE file system that simulates NFS attribute caching and slow flushes on a cluster.
 
     python -m tests.cluster.late_files FOLDER LATE_S FLUSH_S
 
@@ -40,16 +40,16 @@ class LateFiles(Operations):
         return self._below + path
 
     def getattr(self, path: str, fh: int | None = None) -> dict[str, Any]:
-        found = os.lstat(self._at(path) if path != "/" else self._below + "/.")
-        times = {name: getattr(found, f"{name}_ns") for name in _TIMES}
-        return times | {name: getattr(found, name) for name in _FIELDS}
+        stats = os.lstat(self._at(path) if path != "/" else self._below + "/.")
+        times = {name: getattr(stats, f"{name}_ns") for name in _TIMES}
+        return times | {name: getattr(stats, name) for name in _FIELDS}
 
     def readdir(self, path: str, fh: int) -> list[str]:
         return [".", "..", *os.listdir(self._at(path))]
 
     def statfs(self, path: str) -> dict[str, int]:
-        found = os.statvfs(self._at(path))
-        return {name: getattr(found, name) for name in _SPACE}
+        stats = os.statvfs(self._at(path))
+        return {name: getattr(stats, name) for name in _SPACE}
 
     def open(self, path: str, flags: int) -> int:
         return os.open(self._at(path), flags & ~(os.O_CREAT | os.O_EXCL))
@@ -124,14 +124,14 @@ def mounted(cluster: Cluster, folder: Path, late_s: float, flush_s: float) -> It
         ClusterError: a node cannot.
     """
     names = cluster.plan.names
-    words = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.cluster.late_files"]
-    words += [str(folder), str(late_s), str(flush_s)]
-    daemons = [cluster.start(words, node=name) for name in names]
-    seen = ["grep", "-q", f"^late {folder} fuse", "/proc/mounts"]
+    argv = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.cluster.late_files"]
+    argv += [str(folder), str(late_s), str(flush_s)]
+    daemons = [cluster.start(argv, node=name) for name in names]
+    is_mounted = ["grep", "-q", f"^late {folder} fuse", "/proc/mounts"]
     until = time.monotonic() + 60
     try:
         for name, daemon in zip(names, daemons, strict=True):
-            while cluster.start(seen, node=name).wait():
+            while cluster.start(is_mounted, node=name).wait():
                 if daemon.poll() is not None or time.monotonic() > until:
                     raise ClusterError(f"{name} cannot mount {folder}: it takes fuse3 and mfusepy")
                 time.sleep(0.1)

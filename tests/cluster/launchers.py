@@ -1,4 +1,4 @@
-"""How Open MPI's mpirun, 4.1 or 5, is told about the virtual cluster."""
+"""Environment variables and options for Open MPI's mpirun (4.1 or 5) on the virtual cluster."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ def mpirun() -> tuple[str, int]:
     if not path:
         raise RuntimeError("no mpirun on PATH: activate the environment that `make setup` made")
     text = subprocess.run([path, "--version"], capture_output=True, text=True).stdout
-    found = re.search(r"Open MPI\)? (\d+)\.", text)
-    if not found:
+    match = re.search(r"Open MPI\)? (\d+)\.", text)
+    if not match:
         raise RuntimeError(f"{path} is not Open MPI's; the virtual cluster knows no other launcher")
-    return path, int(found[1])
+    return path, int(match[1])
 
 
 def environment(plan: Plan) -> dict[str, str]:
@@ -50,13 +50,13 @@ def environment(plan: Plan) -> dict[str, str]:
 
 
 def words(plan: Plan, ranks: int, per_node: int | None = None) -> list[str]:
-    """mpirun and its options for so many ranks, `per_node` of them on each of the first nodes."""
-    each = per_node or -(-ranks // plan.nodes)
-    used = -(-ranks // each)
+    """Return the mpirun command line for `ranks` ranks, `per_node` on each of the first nodes."""
+    per_host = per_node or -(-ranks // plan.nodes)
+    used = -(-ranks // per_host)
     if used > plan.nodes:
-        raise ValueError(f"{ranks} ranks, {each} per node, need {used} nodes of {plan.nodes}")
+        raise ValueError(f"{ranks} ranks, {per_host} per node, need {used} nodes of {plan.nodes}")
     path, major = mpirun()
-    hosts = ",".join(f"{name}:{each}" for name in plan.names[:used])
-    mapping = f"ppr:{each}:node" + ("" if major < 5 else ":OVERSUBSCRIBE")
+    hosts = ",".join(f"{name}:{per_host}" for name in plan.names[:used])
+    mapping = f"ppr:{per_host}:node" + ("" if major < 5 else ":OVERSUBSCRIBE")
     spread = ["--map-by", mapping, *(["--oversubscribe"] if major < 5 else [])]
     return [path, "-n", str(ranks), "-H", hosts, *spread, "--bind-to", "none"]

@@ -1,4 +1,4 @@
-"""What links do: their rates felt by small messages, and the bytes that crossed a node's."""
+"""Measures the rates of the virtual cluster's links and counts the bytes that cross them."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ class Link:
     ideal_s: float
     """MESSAGE_BYTES divided by the rate of the slowest link on the way."""
     fastest_s: float
-    """Of the same messages: the link itself, since a busy machine only adds time."""
+    """The fastest of those messages, which shows the link itself: load only adds time."""
 
     @property
     def shaped(self) -> bool:
-        """Whether the link has its rate."""
+        """True if the fastest message matches the link's configured rate."""
         return self._fits(self.fastest_s)
 
     @property
     def good(self) -> bool:
-        """Whether most messages get that rate, as timings on it need."""
+        """True if the median message matches that rate too, as benchmarks require."""
         return self._fits(self.seconds)
 
     def _fits(self, seconds: float) -> bool:

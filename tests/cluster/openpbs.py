@@ -18,12 +18,12 @@ from tests.cluster.cluster import ROOT, Cluster, ClusterError
 from tests.cluster.plan import HEAD
 
 PREFIX = os.environ.get("PBS_EXEC", "")
-"""Where OpenPBS is installed."""
+"""Installation prefix of OpenPBS."""
 USER, UID = "trainee", 54320
 """Submits the jobs, and exists only in the cluster. pbs_mom does not see the processes of root: it
 would end a job of root at once, without the time between SIGTERM and SIGKILL."""
 CPUS = 4
-"""Of each node, as PBS counts them; they need not exist."""
+"""CPUs per node that PBS is configured with; they need not exist."""
 _HOME = "/var/spool/pbs"
 """On a file system in memory that each node mounts for itself."""
 _CONF = "/var/spool/pbs.conf"
@@ -73,15 +73,15 @@ class OpenPbs:
             return "OpenPBS needs the package postgresql: apt-get install it"
         return None
 
-    def call(self, *words: str, cwd: Path | None = None) -> str:
+    def call(self, *argv: str, cwd: Path | None = None) -> str:
         """Run a command on the head as the user; return its output."""
         become = ["setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups"]
         login = {**self._environment, "HOME": _USER_HOME, "USER": USER, "LOGNAME": USER}
-        return self.cluster.on(HEAD, [*become, *words], cwd=cwd, extra=login)
+        return self.cluster.on(HEAD, [*become, *argv], cwd=cwd, extra=login)
 
-    def manage(self, *words: str) -> str:
+    def manage(self, *argv: str) -> str:
         """Run a command on the head as the manager of PBS; return its output."""
-        return self.cluster.on(HEAD, words, extra=self._environment)
+        return self.cluster.on(HEAD, argv, extra=self._environment)
 
     def jobs(self) -> dict[str, Job]:
         """Return all jobs by id, with finished ones and the subjobs of arrays."""

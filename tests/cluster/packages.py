@@ -21,7 +21,7 @@ PACKAGES = (
 
 
 def lacking() -> list[str]:
-    """Why no cluster or no SLURM can be started here; without fuse3 one test says what it needs."""
+    """Return why the cluster or SLURM cannot start here. One test checks for fuse3 itself."""
     return [reason for reason in (missing(), Slurm.missing()) if reason]
 
 

@@ -1,4 +1,4 @@
-"""What a virtual cluster consists of: names, addresses, switches, link rates, folders. Pure."""
+"""The layout of a virtual cluster: node names, addresses, switches, link rates and folders."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NETWORK = "10.77.0.0/24"
 _PREFIX = "10.77.0."
 DATA_NETWORK = "10.78.0.0/24"
 BRIDGE = "172.17.0.1/16"
-"""What container engines give each machine, the same everywhere: it leads nowhere."""
+"""Address of the unconnected bridge that container engines create on every machine."""
 _UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 
 
@@ -24,10 +24,10 @@ def bits_per_s(rate: str) -> float | None:
     """
     if rate == "none":
         return None
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)(kbit|mbit|gbit)", rate)
-    if not found or float(found[1]) <= 0:
+    parsed = re.fullmatch(r"(\d+(?:\.\d+)?)(kbit|mbit|gbit)", rate)
+    if not parsed or float(parsed[1]) <= 0:
         raise ValueError(f'rate = "{rate}": allowed is e.g. "1gbit", "100mbit" or "none"')
-    return float(found[1]) * _UNITS[found[2]]
+    return float(parsed[1]) * _UNITS[parsed[2]]
 
 
 @dataclass(frozen=True)
@@ -38,14 +38,17 @@ class Plan:
     """State of the cluster: sockets, logs, private folders of the nodes. Seen by all nodes."""
     nodes: int = 4
     rate: str = "1gbit"
-    """Of each node's link, in each direction: kbit, mbit or gbit per second, or "none"."""
+    """Rate of each node's link in each direction: kbit, mbit or gbit per second, or "none"."""
     switches: int = 1
-    """As many consecutive nodes hang on each."""
+    """Number of switches; each connects an equal number of consecutive nodes."""
     uplink: str = "none"
     """Rate of the link from each switch to the others and to the head."""
     data_rate: str = ""
-    """Of a second link of each node, for data alone, as on clusters whose names belong to a slow
-    network. Nodes then also have a bridge such as container engines make. Empty: one link."""
+    """Rate of a second, data-only link per node; empty: one link.
+
+    This models clusters whose host names belong to a slow network. The nodes then also have a
+    bridge like those of container engines.
+    """
     shared: tuple[str, ...] = field(default=())
     """Folders below /tmp that all nodes see; all else below /tmp is private to each node."""
 
@@ -63,16 +66,15 @@ class Plan:
         return [f"node{number}" for number in range(1, self.nodes + 1)]
 
     def switch(self, name: str) -> str:
-        """Where a node hangs: "leaf1", "leaf2", ..., or "core" if it is the only one; so does the
-        head."""
+        """Return a node's switch: "leaf1", "leaf2", ..., or "core" (one switch, or the head)."""
         if name == HEAD or self.switches == 1:
             return CORE
         return f"leaf{self.names.index(name) * self.switches // self.nodes + 1}"
 
-    def bits_between(self, one: str, other: str) -> float | None:
+    def bits_between(self, source: str, other: str) -> float | None:
         """Rate of the slowest link between two nodes, None where none is limited."""
-        rates = [self.rate] if {one, other} != {HEAD} else []
-        if self.switch(one) != self.switch(other):
+        rates = [self.rate] if {source, other} != {HEAD} else []
+        if self.switch(source) != self.switch(other):
             rates.append(self.uplink)
         limits = [limit for rate in rates if (limit := bits_per_s(rate)) is not None]
         return min(limits, default=None)
@@ -92,7 +94,7 @@ class Plan:
 
     @property
     def slurm_conf(self) -> Path:
-        """Where SLURM's configuration is once SLURM has been started."""
+        """Path of SLURM's configuration, which exists once SLURM has been started."""
         return self.path("slurm", "slurm.conf")
 
     def pid(self, name: str) -> int | None:
@@ -107,5 +109,5 @@ class Plan:
 
     @staticmethod
     def load(folder: str) -> Plan:
-        found = json.loads(Path(folder, "plan.json").read_text())
-        return Plan(**found | {"shared": tuple(found["shared"])})
+        parsed = json.loads(Path(folder, "plan.json").read_text())
+        return Plan(**parsed | {"shared": tuple(parsed["shared"])})

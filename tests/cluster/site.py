@@ -1,4 +1,4 @@
-"""What a user has and types on the cluster: a folder, a configuration, `hpctrain submit`."""
+"""Helpers that act as a user on the virtual cluster: write a configuration and submit it."""
 
 from __future__ import annotations
 
@@ -59,9 +59,9 @@ class Site:
             *self.prefix, "hpctrain", "submit", config, "--scheduler", scheduler, *variables,
             *options, cwd=self.folder,
         )  # fmt: skip
-        found = re.search(r"^job +(\S+)", out, re.MULTILINE)
-        assert found, out
-        return found[1]
+        match = re.search(r"^job +(\S+)", out, re.MULTILINE)
+        assert match, out
+        return match[1]
 
     def log(self, run: str, job: str) -> str:
         return (self.folder / f"{run}.job" / f"slurm-{job}.log").read_text()

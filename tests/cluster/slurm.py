@@ -16,9 +16,9 @@ from tests.cluster.plan import CORE, HEAD, Plan
 
 _TOOLS = {"slurmctld": "slurm-wlm", "slurmd": "slurm-wlm", "munged": "munge"}
 _PMIX = Path("/usr/lib", f"{os.uname().machine}-linux-gnu", "pmix2/lib/libpmix.so")
-"""What Debian's SLURM loads for --mpi=pmix."""
+"""The library that Debian's SLURM loads for --mpi=pmix."""
 CPUS = 4
-"""Of each node, as SLURM counts them; they need not exist."""
+"""CPUs per node that SLURM is configured with; they need not exist."""
 ENDED = {"COMPLETED", "FAILED", "TIMEOUT", "CANCELLED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED"}
 
 
@@ -42,7 +42,7 @@ class Slurm:
 
     @staticmethod
     def missing() -> str | None:
-        """Why no SLURM can be started here, None if it can."""
+        """Return the reason why SLURM cannot be started here, or None if it can."""
         lacking = {package for tool, package in _TOOLS.items() if not shutil.which(tool)}
         if not _PMIX.exists():
             lacking.add("libpmix-dev")
@@ -94,15 +94,13 @@ class Slurm:
     def start_slurmd(self, name: str) -> None:
         self.cluster.on(name, ["slurmd", "-f", str(self._conf), "-N", name])
 
-    def sbatch(self, *words: str, cwd: Path | None = None, node: str = HEAD) -> str:
+    def sbatch(self, *argv: str, cwd: Path | None = None, node: str = HEAD) -> str:
         """Submit; the job's id."""
-        return (
-            self.call("sbatch", "--parsable", *words, cwd=cwd, node=node).strip().splitlines()[-1]
-        )
+        return self.call("sbatch", "--parsable", *argv, cwd=cwd, node=node).strip().splitlines()[-1]
 
-    def call(self, *words: str, cwd: Path | None = None, node: str = HEAD) -> str:
+    def call(self, *argv: str, cwd: Path | None = None, node: str = HEAD) -> str:
         """Run one of SLURM's commands, or any other that calls them; its output."""
-        return self.cluster.on(node, list(words), cwd=cwd)
+        return self.cluster.on(node, list(argv), cwd=cwd)
 
     def job(self, number: str) -> dict[str, str]:
         """`scontrol show job` as a table."""
@@ -167,10 +165,10 @@ class Slurm:
                 raise ClusterError(f"SLURM's nodes are not idle after {timeout_s:g} s:\n{text}")
             time.sleep(0.2)
 
-    def _head(self, words: Sequence[str]) -> None:
+    def _head(self, argv: Sequence[str]) -> None:
         self.cluster.on(
             HEAD,
-            words,
+            argv,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )

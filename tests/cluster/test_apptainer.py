@@ -20,24 +20,24 @@ EPOCHS = ("--set", "train.epochs=2", "--set", "record.every_steps=1")
 
 @pytest.fixture(scope="module")
 def built() -> Image:
-    found = image("openmpi")
-    how = "reused, once built" if found.reused else "built"
-    print(f"\nopenmpi: {found.size_mb:.0f} MB, {how} in {found.build_s:.0f} s")
-    return found
+    result = image("openmpi")
+    how = "reused, once built" if result.reused else "built"
+    print(f"\nopenmpi: {result.size_mb:.0f} MB, {how} in {result.build_s:.0f} s")
+    return result
 
 
 def test_two_nodes_train_in_containers_as_they_do_outside(
     cluster: Cluster, site: Site, built: Image
 ) -> None:
     inside = ["apptainer", "exec", "--sharens", str(built.path)]
-    found = []
+    result = []
     for out, prefix in (("inside", inside), ("outside", [])):
         command = [*prefix, "hpctrain", "train", "--out", out, *EPOCHS]
         text = cluster.run(command, ranks=4, per_node=2, cwd=site.folder)
         assert "4 ranks on 2 nodes (2+2)" in text
-        found.append(losses(site.folder / out))
-    assert len(found[0]) == 46
-    assert found[0] == pytest.approx(found[1], rel=1e-4)
+        result.append(losses(site.folder / out))
+    assert len(result[0]) == 46
+    assert result[0] == pytest.approx(result[1], rel=1e-4)
 
 
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
@@ -55,7 +55,7 @@ def test_a_job_with_a_container(launcher: str, slurm: Slurm, site: Site, built: 
     assert len(losses(site.folder / "runs/boxed")) == 46
 
 
-def test_the_flagship_is_stopped_and_goes_on_with_half_the_ranks(
+def test_run_with_all_methods_resumes_on_half_the_ranks(
     slurm: Slurm, site: Site, built: Image
 ) -> None:
     """Every axis of hpctrain at once, on the digits: 4 nodes x 2 ranks, then 4 nodes x 1."""

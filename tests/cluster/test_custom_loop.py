@@ -1,4 +1,4 @@
-"""A script of one's own under a real SLURM: whatever happens to it, it ends with the same bits."""
+"""A custom training loop under a real SLURM ends bitwise identical after any interruption."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def weights(run: Path) -> bytes:
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory: pytest.TempPathFactory, slurm: Slurm) -> bytes:
-    """What it ends with when nobody disturbs it."""
+    """The final weights of an uninterrupted run."""
     site = Site(tmp_path_factory.mktemp("alone"), slurm)
     job = submit(site, 0.0)
     assert slurm.wait(job)["JobState"] == "COMPLETED", site.log("runs/train", job)
@@ -41,7 +41,9 @@ def alone(tmp_path_factory: pytest.TempPathFactory, slurm: Slurm) -> bytes:
 
 
 @pytest.mark.parametrize("event", ["asked to stop", "node lost"])
-def test_it_ends_with_the_same_bits(event: str, site: Site, slurm: Slurm, alone: bytes) -> None:
+def test_interrupted_run_is_bitwise_identical(
+    event: str, site: Site, slurm: Slurm, alone: bytes
+) -> None:
     run = site.folder / "runs/train"
     job = submit(site, 0.5)
     until = time.monotonic() + 90
@@ -63,7 +65,7 @@ def test_it_ends_with_the_same_bits(event: str, site: Site, slurm: Slurm, alone:
 
 
 @pytest.mark.timeout(600)  # a busy machine needs more jobs
-def test_jobs_of_one_minute_end_with_the_same_bits(site: Site, slurm: Slurm, alone: bytes) -> None:
+def test_one_minute_jobs_are_bitwise_identical(site: Site, slurm: Slurm, alone: bytes) -> None:
     """The shortest limit that SLURM has: each job saves in time, and the next one goes on."""
     run = site.folder / "runs/train"
     job = submit(site, 0.8, "--time", "1m", "--after-stop", "chain")

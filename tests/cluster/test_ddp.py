@@ -37,11 +37,11 @@ def test_its_ranks_find_each_other_at_every_start(launcher: str, site: Site, slu
     slurm.call("scontrol", "requeue", job)
     at_once(slurm, job)
     assert slurm.wait(job)["JobState"] == "COMPLETED", site.log("runs/train", job)
-    found = [ln.split()[1:] for ln in site.log("runs/train", job).splitlines() if "found" in ln]
-    assert [line[:3] for line in found] == [
+    result = [ln.split()[1:] for ln in site.log("runs/train", job).splitlines() if "found" in ln]
+    assert [line[:3] for line in result] == [
         ["1111.0", "0", slurm.cluster.plan.address("node1")]
     ] * 8
-    assert len({line[3] for line in found[:4]}) == len({line[3] for line in found[4:]}) == 1
+    assert len({line[3] for line in result[:4]}) == len({line[3] for line in result[4:]}) == 1
 
 
 TRACKED = """
@@ -75,7 +75,7 @@ dist.destroy_process_group()
 
 
 @pytest.mark.timeout(500)
-def test_at_its_time_limit_and_without_a_node_it_goes_on_with_the_same_bits(
+def test_resume_after_time_limit_and_node_failure_is_bitwise_identical(
     site: Site, slurm: Slurm
 ) -> None:
     """Two ranks: more would add up in another order after DDP's first step of each start."""
@@ -98,7 +98,7 @@ def test_at_its_time_limit_and_without_a_node_it_goes_on_with_the_same_bits(
         slurm.start_slurmd("node2")  # until then SLURM shows the job as completing
     table, log = slurm.wait(job), site.log("runs/train", job)
     assert (table["JobState"], table["Restarts"]) == ("COMPLETED", "1"), log
-    assert "these answer: node1 node3" in log
+    assert "responding: node1 node3" in log
     assert status(run)["attempt"] == 3
     slurm.cluster.run(
         ["hpctrain", "run", "--ddp", "--out", "alone", "train.py", "0", "alone.pt"],

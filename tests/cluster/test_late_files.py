@@ -32,11 +32,11 @@ def late(cluster: Cluster, tmp_path: Path) -> Iterator[Path]:
 def test_a_successor_on_another_node_loses_no_step(cluster: Cluster, late: Path) -> None:
     site = Site(late, None)
 
-    def train(node: str, name: str, step_s: float, **more: str) -> subprocess.Popen[str]:
-        variables = [f"{key}={value}" for key, value in (site.environment | more).items()]
-        words = ["env", *variables, "hpctrain", "train", str(late / site.config(60, step_s))]
-        words += ["--out", str(late / name), "--resume", "auto"]
-        return cluster.start(words, node=node, stdout=subprocess.DEVNULL)
+    def train(node: str, name: str, step_s: float, **extra: str) -> subprocess.Popen[str]:
+        variables = [f"{key}={value}" for key, value in (site.environment | extra).items()]
+        argv = ["env", *variables, "hpctrain", "train", str(late / site.config(60, step_s))]
+        argv += ["--out", str(late / name), "--resume", "auto"]
+        return cluster.start(argv, node=node, stdout=subprocess.DEVNULL)
 
     assert train("node3", "undisturbed", 0.0).wait(120) == 0
     # What a node has looked for and not found is not there for it for a while.

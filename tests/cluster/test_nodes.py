@@ -23,12 +23,12 @@ from tests.recorded import losses
 
 @pytest.mark.smoke
 def test_links_are_as_slow_as_their_rate(cluster: Cluster) -> None:
-    found = links.measure(cluster, for_timings=False)
-    assert len(found) == 8
-    assert all(link.shaped for link in found)
+    result = links.measure(cluster, for_timings=False)
+    assert len(result) == 8
+    assert all(link.shaped for link in result)
 
 
-def test_a_busy_machine_is_told_from_a_wrong_rate() -> None:
+def test_busy_machine_is_distinguished_from_a_wrong_rate() -> None:
     busy = links.Link("head", "node1", seconds=2.4e-3, ideal_s=0.96e-3, fastest_s=1.1e-3)
     assert busy.shaped
     assert not busy.good
@@ -37,7 +37,7 @@ def test_a_busy_machine_is_told_from_a_wrong_rate() -> None:
 
 
 @pytest.mark.smoke
-def test_nodes_are_hosts_of_their_own(cluster: Cluster, shared: Path) -> None:
+def test_nodes_are_separate_hosts(cluster: Cluster, shared: Path) -> None:
     for name in cluster.plan.names:
         assert cluster.on(name, ["hostname"]).strip() == name
         cluster.on(name, ["bash", "-c", "ls /dev/shm; touch /tmp/of-$(hostname)"])
@@ -83,15 +83,17 @@ def test_bytes_over_a_link_are_those_of_the_algorithm(cluster: Cluster) -> None:
             assert ring < later - earlier < 1.12 * ring + 1.5e6
 
 
-def test_ranks_meet_though_all_nodes_have_the_same_bridge() -> None:
+def test_ranks_connect_although_all_nodes_have_the_same_bridge() -> None:
     """Names on a slow network, data on a fast one, and nobody said which one to take."""
     if reason := missing():
         refuse(reason)
     with Cluster.up(2, "100mbit", data_rate="1gbit") as cluster:
-        told = [name for name in cluster.environment() if "_if_include" in name]
-        assert told, "else this is no test"
+        interface_vars = [name for name in cluster.environment() if "_if_include" in name]
+        assert interface_vars, "else this is no test"
         ranks = cluster.mpirun([sys.executable, "-c", RING], 2, 1)
-        out = cluster.on(HEAD, ["env", *(f"-u{name}" for name in told), *ranks], timeout_s=60)
+        out = cluster.on(
+            HEAD, ["env", *(f"-u{name}" for name in interface_vars), *ranks], timeout_s=60
+        )
         assert "2 ranks on 2 nodes" in out
 
 
@@ -176,7 +178,7 @@ def _read(path: Path) -> bytes:
         return b""
 
 
-def test_who_is_not_root_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_root_user_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(ClusterError, match="needs root"):
         Cluster.up(2)
@@ -207,7 +209,7 @@ def test_nodes_hang_on_switches_behind_slower_links() -> None:
         Plan("/nowhere", uplink="1mbit")
 
 
-def test_an_uplink_is_felt_between_switches_only() -> None:
+def test_uplink_limits_only_traffic_between_switches() -> None:
     if reason := missing():
         refuse(reason)
     with Cluster.up(2, "none", switches=2, uplink="50mbit") as cluster:
@@ -224,7 +226,7 @@ def test_training_on_four_nodes_equals_training_on_one(
 ) -> None:
     """Same ranks, other nodes: the losses agree to the rounding of the sums' order."""
     site = Site(tmp_path, None)
-    found = []
+    result = []
     for per_node in (1, 4):
         out = f"run-{per_node}"
         command = ["hpctrain", "train", site.config(40), "--out", out]
@@ -232,20 +234,20 @@ def test_training_on_four_nodes_equals_training_on_one(
             command, ranks=4, per_node=per_node, cwd=tmp_path, extra=site.environment
         )
         assert f"4 ranks on {4 // per_node} node" in text
-        found.append(losses(tmp_path / out))
-    assert len(found[0]) == 40
-    for step, loss in found[0].items():
-        assert loss == pytest.approx(found[1][step], rel=1e-5)
+        result.append(losses(tmp_path / out))
+    assert len(result[0]) == 40
+    for step, loss in result[0].items():
+        assert loss == pytest.approx(result[1][step], rel=1e-5)
 
 
-def test_a_model_spread_over_each_node_trains_between_them(cluster: Cluster) -> None:
+def test_model_sharded_within_nodes_trains_across_them(cluster: Cluster) -> None:
     command = [sys.executable, "-m", "benchmarks.speed.fully_shard"]
     out = cluster.run(command, ranks=4, per_node=2)
-    found = json.loads(out[out.index("{") : out.rindex("}") + 1])
-    assert found["nodes"] == 2
-    assert found["difference"] < 1e-9
+    result = json.loads(out[out.index("{") : out.rindex("}") + 1])
+    assert result["nodes"] == 2
+    assert result["difference"] < 1e-9
     for kind in ("dense", "topk"):
-        assert 1.0 < found[kind]["bytes"] / found[kind]["formula"] < 1.1
+        assert 1.0 < result[kind]["bytes"] / result[kind]["formula"] < 1.1
 
 
 @pytest.mark.smoke

@@ -18,7 +18,7 @@ from tests.recorded import losses
 
 pytestmark = pytest.mark.timeout(400)
 SLOW_S = 1.5
-"""Of a step: longer than mpirun lets the ranks live after SIGTERM."""
+"""Duration of a step: longer than mpirun lets the ranks live after SIGTERM."""
 
 
 @pytest.fixture(scope="module")
@@ -50,8 +50,8 @@ def site(pbs: OpenPbs, home: Path) -> Iterator[Site]:
 def submit(pbs: OpenPbs, site: Site, config: str, *options: str) -> str:
     """Run `hpctrain submit` for two nodes; return the job's id."""
     variables = [f"--env={name}={value}" for name, value in site.environment.items()]
-    words = ["hpctrain", "submit", config, "--scheduler=pbs", "--nodes=2", *variables, *options]
-    return re.findall(r"^job +(\S+)", pbs.call(*words, cwd=site.folder), re.MULTILINE)[0]
+    argv = ["hpctrain", "submit", config, "--scheduler=pbs", "--nodes=2", *variables, *options]
+    return re.findall(r"^job +(\S+)", pbs.call(*argv, cwd=site.folder), re.MULTILINE)[0]
 
 
 def logs(folder: Path, pattern: str = "runs/job.job/*.OU") -> str:
@@ -67,8 +67,8 @@ def train_on(pbs: OpenPbs, run: Path, attempt: int = 1) -> None:
 
 
 def preempt(pbs: OpenPbs, site: Site) -> None:
-    words = ["qsub", "-q", "urgent", "-l", "select=2:ncpus=4", "--", "/bin/true"]
-    pbs.call(*words, cwd=site.folder)
+    argv = ["qsub", "-q", "urgent", "-l", "select=2:ncpus=4", "--", "/bin/true"]
+    pbs.call(*argv, cwd=site.folder)
 
 
 def assert_stops(log: str, *reasons: str) -> None:

@@ -14,7 +14,7 @@ from tests.recorded import lines, losses
 
 STEPS = 60
 SLOW_S = 0.2
-"""Of a step, where something is done to a run: time enough before it ends."""
+"""Duration of a step in tests that interrupt a run, so that it does not finish first."""
 FOUR = ("--nodes", "4", "--time", "10m")
 
 
@@ -24,9 +24,9 @@ def expected(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> dict
     site = Site(tmp_path_factory.mktemp("expected"), None)
     command = ["hpctrain", "train", site.config(STEPS), "--out", "run"]
     cluster.run(command, ranks=4, per_node=1, cwd=site.folder, extra=site.environment)
-    found = losses(site.folder / "run")
-    assert len(found) == STEPS
-    return found
+    result = losses(site.folder / "run")
+    assert len(result) == STEPS
+    return result
 
 
 def requeued(slurm: Slurm, job: str) -> None:
@@ -165,7 +165,7 @@ def test_a_spare_node_takes_the_place_of_a_lost_one(site: Site, slurm: Slurm) ->
         slurm.start_slurmd("node2")  # until then SLURM shows the job as completing
     table, log = slurm.wait(job), site.log("runs/job", job)
     assert (table["JobState"], table["Restarts"]) == ("COMPLETED", "0"), log
-    assert "of node1 node2 node3 node4 these answer: node1 node3 node4" in log
+    assert "nodes: node1 node2 node3 node4; responding: node1 node3 node4" in log
     again_s = min(line["time_s"] for line in lines(run) if line["attempt"] == 2) - killed_s
     print(f"training again after {again_s:.1f} s")
     assert again_s < 150, "SLURM itself takes 300 s to notice"
@@ -178,10 +178,10 @@ def test_a_spare_node_takes_the_place_of_a_lost_one(site: Site, slurm: Slurm) ->
     assert losses(run) == losses(reference.folder / "run")
 
 
-def test_without_a_spare_node_it_goes_on_with_fewer(site: Site, slurm: Slurm) -> None:
+def test_min_nodes_allows_a_restart_on_fewer_nodes(site: Site, slurm: Slurm) -> None:
     run = site.folder / "runs/job"
     job = site.submit(
-        site.config(STEPS, SLOW_S), "--nodes", "4", "--at-least", "2", "--time", "10m"
+        site.config(STEPS, SLOW_S), "--nodes", "4", "--min-nodes", "2", "--time", "10m"
     )
     reach(slurm, job, run, 25)
     slurm.cluster.kill_node("node3")
@@ -192,7 +192,7 @@ def test_without_a_spare_node_it_goes_on_with_fewer(site: Site, slurm: Slurm) ->
         slurm.start_slurmd("node3")
     table, log = slurm.wait(job), site.log("runs/job", job)
     assert (table["JobState"], table["Restarts"]) == ("COMPLETED", "0"), log
-    assert "these answer: node1 node2 node4" in log
+    assert "responding: node1 node2 node4" in log
     assert "3 ranks on 3 nodes" in log
 
 
@@ -239,7 +239,7 @@ def test_a_preempted_job_saves_within_its_grace_time(
     assert losses(run) == expected
 
 
-def test_a_second_job_whose_start_fails_does_not_come_back(site: Site, slurm: Slurm) -> None:
+def test_duplicate_job_whose_start_fails_is_not_requeued(site: Site, slurm: Slurm) -> None:
     """Requeued, it would train on as soon as the first one is stopped."""
     run = site.folder / "runs/job"
     first = site.submit(site.config(2000, 0.1), *FOUR)
@@ -255,7 +255,7 @@ def test_a_second_job_whose_start_fails_does_not_come_back(site: Site, slurm: Sl
     slurm.cluster.on("node2", ["pkill", "-KILL", "--newest", "-f", "hpctrain train"])
     table, log = slurm.wait(second), site.log("runs/job", second)
     assert (table["JobState"], table["Restarts"]) == ("FAILED", "0"), log
-    assert "another job trains runs/job, so this one ends for good" in log
+    assert "another job is training runs/job, so this one is not restarted" in log
     slurm.call("scancel", first)
     slurm.wait(first)
 
@@ -302,10 +302,10 @@ SWITCHES = [["core", "leaf1"], ["core", "leaf1"], ["core", "leaf2"], ["core", "l
 def test_topology_has_the_switches_that_every_rank_proves(site: Site, slurm: Slurm) -> None:
     step = ["srun", "--mpi=pmix", "-N4", "-n8", "--ntasks-per-node=2"]
     draw = ["hpctrain", "topology", "--groups", "switch", "--json"]
-    found = json.loads(slurm.call(*step, *draw, cwd=site.folder))
-    assert [node["host"] for node in found["nodes"]] == slurm.cluster.plan.names
-    assert [node["switches"] for node in found["nodes"]] == SWITCHES
-    assert found["groups"] == [[0, 1, 2, 3], [4, 5, 6, 7]]
+    result = json.loads(slurm.call(*step, *draw, cwd=site.folder))
+    assert [node["host"] for node in result["nodes"]] == slurm.cluster.plan.names
+    assert [node["switches"] for node in result["nodes"]] == SWITCHES
+    assert result["groups"] == [[0, 1, 2, 3], [4, 5, 6, 7]]
 
 
 @pytest.mark.parametrize("by", ["slurm", "agent"])
@@ -318,10 +318,10 @@ def test_addresses_of_ranks_that_mpirun_starts(by: str, site: Site, slurm: Slurm
     apart = "--output=out", "--error=err"  # now and then mpirun warns of a setpgid that came late
     job = slurm.sbatch("-N4", "--ntasks-per-node=1", *apart, script.name, cwd=site.folder)
     assert slurm.wait(job)["JobState"] == "COMPLETED"
-    found = json.loads((site.folder / "out").read_text())
-    switches = [node["switches"] for node in found["nodes"]]
+    result = json.loads((site.folder / "out").read_text())
+    switches = [node["switches"] for node in result["nodes"]]
     if by == "slurm":
         assert switches == SWITCHES
     else:
         assert switches == [None] * 4
-        assert "node1" in found["switches_unknown"]
+        assert "node1" in result["switches_unknown"]

@@ -1,4 +1,4 @@
-"""A PBS that tests can submit to: its commands on PATH, and one list of nodes.
+"""A fake PBS server for tests, with qsub, qstat and the other commands on PATH.
 
 It refuses the directives that a real server refuses and behaves as OpenPBS 23.06 was measured to.
 What was not measured but read in its sources or manual is marked "(source)" where it is written.

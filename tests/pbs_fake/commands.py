@@ -16,32 +16,32 @@ UNAUTHORIZED = 159  # PBSE_PERM, 15007; measured
 FINISHED = 35
 
 
-def qsub(pbs: Pbs, words: list[str]) -> None:
+def qsub(pbs: Pbs, argv: list[str]) -> None:
     """qsub [options] [SCRIPT]; without one it reads its input."""
-    path = words[-1] if words and not words[-1].startswith("-") and _is_file(words) else None
+    path = argv[-1] if argv and not argv[-1].startswith("-") and _is_file(argv) else None
     script = Path(path).read_text() if path else sys.stdin.read()
     environment = {name: value for name, value in os.environ.items() if name != "PBS_FAKE"}
     environment["PWD"] = os.getcwd()
-    request = parse(script, words[:-1] if path else words, environment)
+    request = parse(script, argv[:-1] if path else argv, environment)
     if path and request.name == "STDIN":
         request.name = Path(path).name
     print(pbs.submit(request, script, environment))
 
 
-def qstat(pbs: Pbs, words: list[str]) -> None:
+def qstat(pbs: Pbs, argv: list[str]) -> None:
     """qstat [-x] [-t] [-f [-F json]] ID."""
-    job_id = pbs.full(words[-1])
+    job_id = pbs.full(argv[-1])
     job = _job(pbs, job_id, "qstat")
-    if _state(pbs, job) == "F" and "-x" not in words:
+    if _state(pbs, job) == "F" and "-x" not in argv:
         raise Refused(
             f"qstat: {job_id} Job has finished, use -x or -H to obtain historical job information",
             FINISHED,
         )
     jobs = [other for other in pbs.jobs() if other["number"] == job["number"]]
-    shown = {each["id"]: _attributes(pbs, each) for each in (jobs if "-t" in words else [job])}
-    if "json" in words:
+    shown = {subjob["id"]: _attributes(pbs, subjob) for subjob in (jobs if "-t" in argv else [job])}
+    if "json" in argv:
         print(json.dumps({"pbs_server": "pbslab", "Jobs": shown}))
-    elif "-f" in words:
+    elif "-f" in argv:
         for name, attributes in shown.items():
             print(f"Job Id: {name}")
             resources = attributes.pop("Resource_List")
@@ -53,34 +53,34 @@ def qstat(pbs: Pbs, words: list[str]) -> None:
             print(name, row["Job_Name"], "user", 0, row["job_state"], row["queue"])
 
 
-def qselect(pbs: Pbs, words: list[str]) -> None:
+def qselect(pbs: Pbs, argv: list[str]) -> None:
     """qselect [-u USER] [-N NAME] [-s STATES]; it lists an array, but not its subjobs."""
-    wanted = dict(zip(words[::2], words[1::2], strict=True))
+    filters = dict(zip(argv[::2], argv[1::2], strict=True))
     for job in pbs.jobs():
         name, state = job["request"]["name"], _state(pbs, job)
-        fits = wanted.get("-N", name) == name and state in wanted.get("-s", "BHQR")
+        fits = filters.get("-N", name) == name and state in filters.get("-s", "BHQR")
         if fits and _array_id(job) is None:
             print(job["id"])
 
 
-def qdel(pbs: Pbs, words: list[str]) -> None:
+def qdel(pbs: Pbs, argv: list[str]) -> None:
     """qdel ID."""
-    _job(pbs, words[-1], "qdel")
-    pbs.delete(words[-1])
+    _job(pbs, argv[-1], "qdel")
+    pbs.delete(argv[-1])
 
 
-def qsig(pbs: Pbs, words: list[str]) -> None:
+def qsig(pbs: Pbs, argv: list[str]) -> None:
     """qsig -s SIGNAL ID."""
-    if len(words) != 3 or words[0] != "-s":
+    if len(argv) != 3 or argv[0] != "-s":
         raise Refused("usage: qsig [-s signal] job_identifier...", USAGE)
-    _job(pbs, words[2], "qsig")
-    pbs.tell(words[2], signal.Signals[f"SIG{words[1].removeprefix('SIG')}"])
+    _job(pbs, argv[2], "qsig")
+    pbs.tell(argv[2], signal.Signals[f"SIG{argv[1].removeprefix('SIG')}"])
 
 
-def qrerun(pbs: Pbs, words: list[str]) -> None:
+def qrerun(pbs: Pbs, argv: list[str]) -> None:
     """qrerun ID: for operators only."""
-    _job(pbs, words[-1], "qrerun")
-    raise Refused(f"qrerun: Unauthorized Request  {words[-1]}", UNAUTHORIZED)
+    _job(pbs, argv[-1], "qrerun")
+    raise Refused(f"qrerun: Unauthorized Request  {argv[-1]}", UNAUTHORIZED)
 
 
 def _array_id(job: dict) -> str | None:
@@ -106,9 +106,9 @@ def _attributes(pbs: Pbs, job: dict) -> dict:
     return shown | {"Resource_List": {"walltime": clock} if clock else {}}
 
 
-def _is_file(words: list[str]) -> bool:
+def _is_file(argv: list[str]) -> bool:
     # The last word belongs to an option where the one before it is an option that takes a value.
-    return len(words) < 2 or not (words[-2].startswith("-") and len(words[-2]) == 2)
+    return len(argv) < 2 or not (argv[-2].startswith("-") and len(argv[-2]) == 2)
 
 
 def _job(pbs: Pbs, job_id: str, command: str) -> dict:
@@ -119,7 +119,7 @@ def _job(pbs: Pbs, job_id: str, command: str) -> dict:
 
 
 if __name__ == "__main__":
-    command = {each.__name__: each for each in (qsub, qstat, qselect, qdel, qsig, qrerun)}
+    command = {handler.__name__: handler for handler in (qsub, qstat, qselect, qdel, qsig, qrerun)}
     try:
         command[sys.argv[1]](Pbs(Path(os.environ["PBS_FAKE"])), sys.argv[2:])
     except Refused as refused:

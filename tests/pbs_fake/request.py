@@ -1,4 +1,4 @@
-"""What qsub accepts: its options, from directives and from the command line, checked as PBS does.
+"""Parses and validates qsub's options, from directives and the command line, as PBS does.
 
 Exit codes of refusals are the low byte of the server's error number, as PBS's commands return them.
 """
@@ -25,7 +25,7 @@ DEPENDENCIES = {"after", "afterok", "afternotok", "afterany"}
 
 
 class Refused(Exception):
-    """qsub's message and its exit code."""
+    """A job that qsub rejects, with its message and exit code."""
 
     def __init__(self, message: str, code: int) -> None:
         super().__init__(message)
@@ -34,7 +34,7 @@ class Refused(Exception):
 
 @dataclass
 class Request:
-    """A job as asked for."""
+    """The resources and options that a job requests."""
 
     name: str = "STDIN"
     output: str = ""
@@ -54,38 +54,38 @@ class Request:
 def parse(script: str, arguments: list[str], environment: dict[str, str]) -> Request:
     """Options of a script's directives, then those of the command line, which win."""
     request = Request()
-    found: list[tuple[str, str]] = []
-    for words in [*directives(script), arguments]:
-        found += options(words)
-    letters = [letter for letter, _ in found]
-    for letter, value in found:
+    parsed: list[tuple[str, str]] = []
+    for argv in [*directives(script), arguments]:
+        parsed += options(argv)
+    letters = [letter for letter, _ in parsed]
+    for letter, value in parsed:
         _apply(request, letter, value, environment)
     if request.indices is not None and not request.rerunnable:
         raise Refused("qsub: cannot submit non-rerunable Array Job", USAGE)  # (source)
     if "l" in letters:
-        resources = [value.split("=")[0] for letter, value in found if letter == "l"]
+        resources = [value.split("=")[0] for letter, value in parsed if letter == "l"]
         if resources.count("select") > 1:
             raise Refused("qsub: Resource already specified: select", BAD_VALUE)
     return request
 
 
 def directives(script: str) -> list[list[str]]:
-    """Words of every #PBS line up to the first command."""
-    found = []
+    """Return the arguments of all #PBS lines before the script's first command."""
+    parsed = []
     for number, line in enumerate(script.splitlines()):
         if line.startswith("#PBS"):
             if not line.startswith("#PBS "):
                 raise Refused(f"qsub: directive error: {line}", USAGE)
-            found.append(shlex.split(line[5:]))
+            parsed.append(shlex.split(line[5:]))
         elif line.strip() and not line.startswith("#") and number:
             break
-    return found
+    return parsed
 
 
-def options(words: list[str]) -> list[tuple[str, str]]:
+def options(argv: list[str]) -> list[tuple[str, str]]:
     """(letter, value) pairs, as getopt reads them."""
-    found = []
-    rest = list(words)
+    parsed = []
+    rest = list(argv)
     while rest:
         word = rest.pop(0)
         if not re.match(r"-[A-Za-z]", word):
@@ -98,8 +98,8 @@ def options(words: list[str]) -> list[tuple[str, str]]:
                 value = rest.pop(0)
         elif letter not in WITHOUT_VALUE or value:
             raise Refused(f"qsub: invalid option -- '{letter}'", USAGE)
-        found.append((letter, value))
-    return found
+        parsed.append((letter, value))
+    return parsed
 
 
 def _apply(request: Request, letter: str, value: str, environment: dict[str, str]) -> None:

@@ -23,11 +23,7 @@ Record = dict[str, Any]
 
 
 class Pbs:
-    """The server, as tests and its commands see it.
-
-    Args:
-        root: its state folder; `create` makes one.
-    """
+    """The fake PBS server, shared by the tests and the fake commands."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -149,7 +145,7 @@ class Pbs:
         raise AssertionError(f"more than {limit} jobs: a chain without end")
 
     def tell(self, job_id: str, number: signal.Signals) -> None:
-        """qsig: every process of the job's session gets the signal, also the login shell."""
+        """Signal every process of the job's session, also the login shell, as qsig does."""
         for process in _session(self.job(job_id)["session"]):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process, number)
@@ -168,9 +164,9 @@ class Pbs:
 
     def _impossible(self, request: Request) -> str:
         free = [dict(node) for node in self.settings["nodes"]]
-        for count, wanted in request.chunks:
+        for count, requested in request.chunks:
             for _ in range(count):
-                need = {name: int(wanted.get(name, 0)) for name in ("ncpus", "ngpus")}
+                need = {name: int(requested.get(name, 0)) for name in ("ncpus", "ngpus")}
                 fits = [n for n in free if all(n[name] >= need[name] for name in need)]
                 if not fits:
                     return "Insufficient amount of resource: ncpus"
@@ -184,8 +180,8 @@ class Pbs:
     def _hosts(self, request: Record) -> list[str]:
         """The host of every rank's slot: mpiprocs times per chunk, one without it."""
         names = [node["name"] for node in self.settings["nodes"]]
-        chunks = [wanted for count, wanted in request["chunks"] for _ in range(count)]
-        repeats = (int(wanted.get("mpiprocs", 1)) for wanted in chunks)
+        chunks = [requested for count, requested in request["chunks"] for _ in range(count)]
+        repeats = (int(requested.get("mpiprocs", 1)) for requested in chunks)
         return [name for name, n in zip(names, repeats, strict=False) for _ in range(n)]
 
     def _run(self, job_id: str, index: int | None) -> None:
@@ -267,8 +263,8 @@ class Pbs:
         _kill(process.pid)
         process.wait()
 
-    def _output(self, wanted: str, directory: str, task: str, name: str) -> Path:
-        path = Path(directory, wanted or f"{name}.o{task.split('.')[0]}")
+    def _output(self, requested: str, directory: str, task: str, name: str) -> Path:
+        path = Path(directory, requested or f"{name}.o{task.split('.')[0]}")
         return path / f"{task}.OU" if path.is_dir() else path
 
     def _release(self) -> None:
@@ -305,7 +301,7 @@ class Pbs:
 
 
 def _met(kind: str, other: Record) -> bool | None:
-    """Whether a dependency holds; None: not decided yet."""
+    """Return True or False if a job dependency is decided, else None."""
     if kind == "after":
         return True if other["state"] in "RF" else None
     if other["state"] != "F":
@@ -316,13 +312,13 @@ def _met(kind: str, other: Record) -> bool | None:
 
 def _session(leader: int) -> list[int]:
     """Living processes of a session."""
-    found = []
+    pids = []
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
             fields = path.read_text().rsplit(")", 1)[1].split()
             if int(fields[3]) == leader and fields[0] != "Z":
-                found.append(int(path.parent.name))
-    return found
+                pids.append(int(path.parent.name))
+    return pids
 
 
 def _kill(leader: int) -> None:

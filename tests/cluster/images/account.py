@@ -48,8 +48,8 @@ def as_builder(command: Sequence[str | Path]) -> list[str]:
     user = builder()
     path = os.environ.get("PATH", os.defpath)
     clean = ["env", "-i", f"HOME={user.pw_dir}", f"USER={user.pw_name}", f"PATH={path}"]
-    words = [*clean, *(str(word) for word in command)]
-    return ["runuser", "-u", user.pw_name, "--", *words] if os.geteuid() == 0 else words
+    argv = [*clean, *(str(word) for word in command)]
+    return ["runuser", "-u", user.pw_name, "--", *argv] if os.geteuid() == 0 else argv
 
 
 def _has_range(table: Path, user: pwd.struct_passwd) -> bool:

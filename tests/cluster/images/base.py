@@ -24,7 +24,7 @@ from tests.cluster.images.install import InstallError, mirror, run
 RELEASE = "bookworm"
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 LEFT_OUT = ("dev/", "proc/", "sys/", "var/cache/apt/", "var/lib/apt/lists/", "var/log/")
-"""What no image needs of them; the folders themselves stay."""
+"""Folders whose contents no image needs; the folders themselves stay."""
 
 
 def make_base(archive: Path) -> None:
@@ -48,12 +48,12 @@ def make_base(archive: Path) -> None:
 
 
 def _pack(tree: Path, layer: Path) -> None:
-    def wanted(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    def keep_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         return None if member.name.startswith(LEFT_OUT) or member.isdev() else member
 
     with tarfile.open(layer, "w") as tar:
         for path in sorted(tree.iterdir()):
-            tar.add(path, arcname=path.name, filter=wanted)
+            tar.add(path, arcname=path.name, filter=keep_member)
 
 
 def _write_archive(layer: Path, archive: Path) -> None:

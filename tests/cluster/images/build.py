@@ -82,11 +82,11 @@ def image(mpi: str) -> Image:
                 os.utime(path)
                 build_s = json.loads(record.read_text())["build_s"]
                 return Image(path, path.stat().st_size / 1e6, build_s, True)
-            words = [sys.executable, "-m", "hpctrain", "container", "build", f"--mpi={mpi}"]
-            words += [str(path.with_suffix(".part")), "--requirements=requirements.txt"]
-            words += [f"--build-arg={argument}" for argument in arguments]
-            words += [f"--bind={bind}" for bind in binds]
-            build_s = _build(words, source, path)
+            argv = [sys.executable, "-m", "hpctrain", "container", "build", f"--mpi={mpi}"]
+            argv += [str(path.with_suffix(".part")), "--requirements=requirements.txt"]
+            argv += [f"--build-arg={argument}" for argument in arguments]
+            argv += [f"--bind={bind}" for bind in binds]
+            build_s = _build(argv, source, path)
         finally:
             shutil.rmtree(source)
         size_mb = path.stat().st_size / 1e6
@@ -96,7 +96,7 @@ def image(mpi: str) -> Image:
 
 
 def cache_folder() -> Path:
-    """Where bases, wheels and images are kept; belongs to the user who builds."""
+    """Return the cache of base images, wheels and images, which the build user owns."""
     base = os.environ.get("XDG_CACHE_HOME") or Path(builder().pw_dir, ".cache")
     folder = Path(base, "hpctrain", "images")
     if not folder.exists():
@@ -113,9 +113,9 @@ def _arguments(base: Path, wheels: Path) -> tuple[list[str], list[str]]:
     if bundle:
         binds.append(f"{Path(bundle).parent}:/media")
         arguments.append(f"certificates=/media/{Path(bundle).name}")
-    found = (os.environ.get("PIP_FIND_LINKS") or _pip("global.find-links")).split()
-    if found:
-        binds.append(f"{found[0]}:/mnt")
+    links = (os.environ.get("PIP_FIND_LINKS") or _pip("global.find-links")).split()
+    if links:
+        binds.append(f"{links[0]}:/mnt")
         arguments += ["wheels=/mnt"]
     return arguments, binds
 
@@ -143,7 +143,7 @@ def install_wheel(target: Path) -> None:
         run([sys.executable, "-m", "pip", "install", *options, "--target", target, copy])
 
 
-def _build(words: list[str], source: Path, path: Path) -> float:
+def _build(argv: list[str], source: Path, path: Path) -> float:
     """Run the build in `source`, move the image to its final name; seconds it took."""
     log = path.with_suffix(".log")
     unfinished = path.with_suffix(".part")
@@ -155,7 +155,7 @@ def _build(words: list[str], source: Path, path: Path) -> float:
     scratch.mkdir(exist_ok=True)
     _give(scratch)
     settings = [f"APPTAINER_TMPDIR={scratch}", f"APPTAINER_CACHEDIR={scratch / 'cache'}"]
-    dry_run = ["env", "-u", "PYTHONPATH", *settings, *words, "--dry-run"]
+    dry_run = ["env", "-u", "PYTHONPATH", *settings, *argv, "--dry-run"]
     printed = subprocess.run(dry_run, cwd=source, capture_output=True, text=True, check=False)
     if printed.returncode or str(source / "hpctrain") not in printed.stderr:
         raise InstallError(f"the installed hpctrain printed no build command: {printed.stderr}")

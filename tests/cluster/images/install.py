@@ -35,18 +35,18 @@ def run(command: Sequence[str | Path], *, cwd: Path | None = None) -> str:
     Raises:
         InstallError: it failed; with the end of what it printed.
     """
-    words = [str(word) for word in command]
+    argv = [str(word) for word in command]
     done = subprocess.run(
-        words, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+        argv, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
     )
     if done.returncode != 0:
         end = "\n".join((done.stdout + done.stderr).strip().splitlines()[-15:])
-        raise InstallError(f"`{' '.join(words)}` ended with {done.returncode}:\n{end}")
+        raise InstallError(f"`{' '.join(argv)}` ended with {done.returncode}:\n{end}")
     return done.stdout
 
 
 def version() -> str | None:
-    """What the installed Apptainer says of itself; None when there is none that starts."""
+    """Return the installed Apptainer's version text, or None if none starts."""
     try:
         return run(["apptainer", "--version"]).strip()
     except (InstallError, OSError):
@@ -54,19 +54,15 @@ def version() -> str | None:
 
 
 def mirror() -> str:
-    """Where this machine's own release comes from, as apt reads its sources.
-
-    Raises:
-        InstallError: apt knows no source of this release.
-    """
+    """Return the apt mirror of this machine's Debian release."""
     release = run(["sh", "-c", '. /etc/os-release; echo "$ID $VERSION_CODENAME"']).split()
     if release[0] != "debian" or len(release) != 2:
         raise InstallError(
             "this is no Debian release. Install Apptainer as its own page describes for this "
             "system, so that `apptainer --version` works."
         )
-    wanted = ["apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE)"]
-    for line in run([*wanted, "Created-By: Packages"]).splitlines():
+    query = ["apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE)"]
+    for line in run([*query, "Created-By: Packages"]).splitlines():
         address, suite = line.split()
         if suite == release[1]:
             return address
@@ -91,15 +87,15 @@ def download(folder: Path) -> dict[str, Path]:
     for name, value in options.items():
         apt += ["-o", f"{name}={value}"]
     run([*apt, "update"])
-    found = {}
+    unpacked = {}
     for name in ("apptainer", "libc6"):
         packages = folder / f"{name}.packages"
         packages.mkdir()
         run([*apt, "download", f"{name}/{SUITE}"], cwd=packages)
         (package,) = packages.glob("*.deb")
-        found[name] = folder / name
-        run(["dpkg-deb", "--extract", package, found[name]])
-    return found
+        unpacked[name] = folder / name
+        run(["dpkg-deb", "--extract", package, unpacked[name]])
+    return unpacked
 
 
 def place(apptainer: Path, libc: Path) -> None:
@@ -156,9 +152,9 @@ def install() -> str:
         InstallError: something is missing that this cannot bring.
     """
     missing = missing_packages() if shutil.which("dpkg-query") else []
-    if not missing and FUSE.exists() and os.access(FUSE, os.W_OK) and (found := version()):
+    if not missing and FUSE.exists() and os.access(FUSE, os.W_OK) and (unpacked := version()):
         _open_fuse()
-        return found
+        return unpacked
     if os.geteuid() != 0:
         raise InstallError(
             "installing Apptainer needs root: sudo python -m tests.cluster.images.install"

@@ -1,4 +1,4 @@
-"""What people type at a shell."""
+"""Suggestions for mistyped commands, tab completion, and startup errors."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ def test_a_mistyped_command_is_answered_with_what_to_write(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
     assert run_command_line(typed.split()) in (2, 78)
-    said = capfd.readouterr().err
-    assert answer in said
-    assert len(said.splitlines()) == 1
+    output = capfd.readouterr().err
+    assert answer in output
+    assert len(output.splitlines()) == 1
 
 
 def test_home_is_found_where_no_shell_has_put_it(tmp_path, monkeypatch):
@@ -76,7 +76,7 @@ def test_tab_completes_commands_and_options(typed, offered):
 
 
 def test_a_missing_mpi_library_is_one_line_with_what_to_load(tmp_path):
-    """As where somebody forgot the site's MPI module."""
+    """This happens when a user forgets to load the site's MPI module."""
     done = subprocess.run(
         [sys.executable, "-m", "hpctrain", "train", "--out", tmp_path / "run"],
         env={**os.environ, "MPI4PY_LIBMPI": str(tmp_path / "libmpi.so")},

@@ -21,10 +21,10 @@ from hpctrain.runs.metrics import jsonl, reverse_reader
 RELEASED = Path(__file__).resolve().parents[2] / "released" / "topk"
 
 
-def refusal(monkeypatch, *words):
+def refusal(monkeypatch, *argv):
     errors = io.StringIO()
     monkeypatch.setattr(main, "_voices", (sys.stdout, errors))
-    assert main.run_command_line([*map(str, words)]) in (2, 65, 78)
+    assert main.run_command_line([*map(str, argv)]) in (2, 65, 78)
     return errors.getvalue()
 
 
@@ -75,7 +75,7 @@ def test_a_pipe_is_no_data_file(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
         ("check --ranks 1000000", "must be at most 999999"),
         ("check --set train.threads=4097", "the limit is 4,096"),
@@ -86,5 +86,5 @@ def test_a_pipe_is_no_data_file(tmp_path):
         ("status " + "x" * 256, "255 bytes for a name"),
     ],
 )
-def test_options(words, message, monkeypatch):
-    assert message in refusal(monkeypatch, *words.split())
+def test_options(argv, message, monkeypatch):
+    assert message in refusal(monkeypatch, *argv.split())

@@ -24,25 +24,25 @@ def place(tmp_path, monkeypatch):
 
 def scheduler(**commands: str) -> None:
     Path("bin").mkdir()
-    for name, says in commands.items():
-        Path("bin", name).write_text(f"#!/bin/sh\n{says}\n")
+    for name, response in commands.items():
+        Path("bin", name).write_text(f"#!/bin/sh\n{response}\n")
         Path("bin", name).chmod(0o755)
 
 
 def run(name: str, hours: float = 0.0, **keys: object) -> Path:
     folder = Path("runs", name)
     folder.mkdir(parents=True)
-    told = {"state": "complete", "step": 4000, "samples": 400, "epoch": 1.0, "attempt": 1}
-    told |= {"exit_code": None, "pid": os.getpid(), "pid_start": None, "host": "elsewhere"}
-    status = Status(**told | {"job_id": None, "updated_s": time.time() - 3600 * hours} | keys)
+    fields = {"state": "complete", "step": 4000, "samples": 400, "epoch": 1.0, "attempt": 1}
+    fields |= {"exit_code": None, "pid": os.getpid(), "pid_start": None, "host": "elsewhere"}
+    status = Status(**fields | {"job_id": None, "updated_s": time.time() - 3600 * hours} | keys)
     (folder / "status.json").write_text(status.to_json())
-    found = [{"kind": "eval", "step": 9, "loss": 0.5}, {"kind": "step", "step": 10, "loss": 0.25}]
-    (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in found))
+    result = [{"kind": "eval", "step": 9, "loss": 0.5}, {"kind": "step", "step": 10, "loss": 0.25}]
+    (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in result))
     return folder
 
 
-def listed(capsys, *words: str) -> list[list[str]]:
-    assert run_command_line(["status", *words]) == 0
+def listed(capsys, *argv: str) -> list[list[str]]:
+    assert run_command_line(["status", *argv]) == 0
     lines = capsys.readouterr().out.splitlines()
     return [[*(cells := line.split())[:4], " ".join(cells[4:])] for line in lines]
 
@@ -68,15 +68,15 @@ def test_all_runs_newest_first_and_nothing_else(capsys):
 
 
 @pytest.mark.parametrize("which", ["slurm", "pbs"])
-def test_what_the_scheduler_knows(which, capsys):
+def test_listing_shows_the_queue_state(which, capsys):
     if which == "slurm":
-        says = "echo 7 RUNNING a; echo 8 PENDING b; echo 9 PENDING c d; echo 10 PENDING else"
-        scheduler(squeue=says)
+        response = "echo 7 RUNNING a; echo 8 PENDING b; echo 9 PENDING c d; echo 10 PENDING else"
+        scheduler(squeue=response)
     else:
         jobs = {"7": ("a", "R"), "8": ("b", "Q"), "9": ("c d", "H"), "10": ("else", "Q")}
         for number, (name, state) in jobs.items():
-            told = {"Jobs": {number: {"Job_Name": name, "job_state": state}}}
-            Path(f"{number}.json").write_text(json.dumps(told))
+            fields = {"Jobs": {number: {"Job_Name": name, "job_state": state}}}
+            Path(f"{number}.json").write_text(json.dumps(fields))
         scheduler(
             qselect="echo 7; echo 8; echo 9; echo 10", qstat='read -r line <"$4.json"; echo "$line"'
         )
@@ -84,14 +84,14 @@ def test_what_the_scheduler_knows(which, capsys):
     run("b", 4, state="running", job_id="8")
     run("gone", 5, state="running", job_id="6")
     Path("runs/c d.job").mkdir()
-    found = {line[-1].partition("runs/")[2]: (line[0], line[-1]) for line in listed(capsys)[1:]}
-    assert {name: state for name, (state, _) in found.items()} == {
+    result = {line[-1].partition("runs/")[2]: (line[0], line[-1]) for line in listed(capsys)[1:]}
+    assert {name: state for name, (state, _) in result.items()} == {
         "c d": "waiting",
         "a": "running",
         "b": "killed",
         "gone": "silent",
     }
-    assert "8 waits" in found["b"][1]
+    assert "8 waits" in result["b"][1]
 
 
 def test_without_runs():

@@ -1,5 +1,4 @@
-"""A start that waits for files says so, and ends. A pipe nobody writes to answers as little as a
-dead file system."""
+"""The startup timeout. A pipe without a writer stands in for an unresponsive file system."""
 
 import os
 import subprocess
@@ -10,18 +9,18 @@ from hpctrain.errors import EXIT_CANNOT_WRITE
 START = """
 import sys
 from hpctrain.cli import main
-from hpctrain.cli import startup_timeout as patience
-main.SAYS_AFTER_S, patience.LONGEST_S = 0.1, 0.5
+from hpctrain.cli import startup_timeout
+main.SAYS_AFTER_S, startup_timeout.LONGEST_S = 0.1, 0.5
 sys.exit(main.run_command_line(["train", sys.argv[1]]))
 """
 
 
-def test_a_start_ends_where_files_do_not_answer(tmp_path):
+def test_startup_times_out_on_an_unresponsive_file_system(tmp_path):
     config = tmp_path / "config.toml"
     os.mkfifo(config)
-    words = [sys.executable, "-c", START, config]
+    argv = [sys.executable, "-c", START, config]
     with open(config, "r+b", buffering=0):  # a writer that never writes
-        ended = subprocess.run(words, capture_output=True, text=True, timeout=60)
+        ended = subprocess.run(argv, capture_output=True, text=True, timeout=60)
     assert ended.returncode == EXIT_CANNOT_WRITE
     slow, gave_up = ended.stderr.splitlines()
     assert "does not answer" in slow

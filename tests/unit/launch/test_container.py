@@ -1,4 +1,4 @@
-"""`hpctrain container`: command lines, labels, refusals; the container program is a stand-in."""
+"""`hpctrain container`: command lines, image labels and errors, with a fake container runtime."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def says(folder: Path, name: str, text: str) -> Path:
     return program(folder, name, f"cat <<'END'\n{text}\nEND")
 
 
-def stand_in(folder: Path, found: dict[str, str], name: str, version: str) -> Path:
-    answer = json.dumps({"data": {"attributes": {"labels": found}}, "type": "container"})
+def stand_in(folder: Path, actual: dict[str, str], name: str, version: str) -> Path:
+    answer = json.dumps({"data": {"attributes": {"labels": actual}}, "type": "container"})
     return program(
         folder,
         name,
@@ -53,8 +53,8 @@ def stand_in(folder: Path, found: dict[str, str], name: str, version: str) -> Pa
     )
 
 
-def apptainer(folder: Path, found: dict[str, str]) -> Path:
-    return stand_in(folder, found, "apptainer", "apptainer version 1.4.5")
+def apptainer(folder: Path, actual: dict[str, str]) -> Path:
+    return stand_in(folder, actual, "apptainer", "apptainer version 1.4.5")
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def printed(capsys) -> list[str]:
 # Words
 
 
-def test_words_of_a_run():
+def test_exec_command_line():
     assert exec_words("x.sif", binds=["/a", "/b:/c:ro"], flags=["--no-home"], gpu="--nv") == [
         *["apptainer", "exec", "--sharens", "--nv", "--bind", "/a", "--bind", "/b:/c:ro"],
         *["--no-home", "x.sif"],
@@ -114,7 +114,7 @@ def test_only_apptainer_shares_namespaces(program, sharens, expected):
         ("singularity-ce version 4.2.1", False),
     ],
 )
-def test_who_can_share(tools, version, expected):
+def test_sharens_support_is_detected_by_version(tools, version, expected):
     assert can_share(str(says(tools, "program", version))) is expected
 
 
@@ -133,7 +133,7 @@ def test_cache_stays_out_of_home_unless_chosen(tmp_path):
     assert cache_settings("apptainer", {"APPTAINER_CACHEDIR": "/mine"}) == {}
 
 
-def test_no_program_is_said(tools, monkeypatch):
+def test_missing_runtime_is_reported(tools, monkeypatch):
     monkeypatch.setenv("PATH", str(tools))
     with pytest.raises(BackendError, match="apptainer and singularity not found"):
         find_program()
@@ -157,12 +157,12 @@ def test_the_other_family_is_refused(tools, image):
     assert "--mpi openmpi" in str(caught.value)
 
 
-def test_an_image_that_says_nothing_is_warned_of(tools, image):
+def test_image_without_labels_gives_a_warning(tools, image):
     apptainer(tools, {})
     assert "has no label" in (check_family(image, "mpich") or "")
 
 
-def test_what_cannot_be_read_is_said(tools, image):
+def test_unreadable_image_is_reported(tools, image):
     with pytest.raises(UsageError, match="no such image"):
         labels(image.with_name("y.sif"))
     with pytest.raises(BackendError, match="cannot be started"):
@@ -186,7 +186,7 @@ def test_a_program_that_does_not_answer_is_named_with_the_remedy(tools, image, m
 
 
 @pytest.mark.parametrize(
-    ("said", "expected"),
+    ("output", "expected"),
     [
         ("mpirun (Open MPI) 4.1.4", "openmpi"),
         ("prterun (PRRTE) 3.0.11", "openmpi"),
@@ -195,11 +195,11 @@ def test_a_program_that_does_not_answer_is_named_with_the_remedy(tools, image, m
         ("something else", None),
     ],
 )
-def test_families_of_launchers(tools, said, expected):
-    assert family_of(str(says(tools, "mpirun", said))) == expected
+def test_families_of_launchers(tools, output, expected):
+    assert family_of(str(says(tools, "mpirun", output))) == expected
 
 
-def test_srun_does_not_tell_and_a_missing_launcher_is_said():
+def test_srun_has_no_mpi_family_and_a_missing_launcher_is_reported():
     assert family_of("srun") is None
     with pytest.raises(BackendError, match="cannot be started"):
         family_of("/nowhere/mpirun")
@@ -217,28 +217,28 @@ def test_folders_a_run_names_are_bound(tmp_path, monkeypatch):
     config.write_text(f'[data]\nroot = "{tmp_path}/data"\npath = "{tmp_path}/data/digits"\n')
     home = tmp_path / "home/me"
     env = {"HOME": str(home), "TMPDIR": str(tmp_path / "local")}
-    words = ["train", str(config), "--out", str(tmp_path / "runs/new"), "--resume", "auto"]
-    found = folders_of(words, env, home / "project")
+    argv = ["train", str(config), "--out", str(tmp_path / "runs/new"), "--resume", "auto"]
+    actual = folders_of(argv, env, home / "project")
     names = ["configs", "data", "local", "runs", "scratch"]
-    assert found == [str(tmp_path / name) for name in names]
+    assert actual == [str(tmp_path / name) for name in names]
 
 
-def test_folders_named_further_away_are_bound(tmp_path, monkeypatch):
+def test_folders_of_base_files_and_links_are_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(hybrid_container_mpi, "ALWAYS_BOUND", ())
     for name in ("work", "common/sets", "models", "far"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "common/base.toml").write_text(f'[data]\nroot = "{tmp_path}/far"\n')
     config = '\ufeffbase = "../common/base.toml"\n[model]\nstart = "../models/m.safetensors"\n'
     (tmp_path / "work/my.toml").write_text(config)
-    found = folders_of(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
-    assert found == [str(tmp_path / name) for name in ("common", "far", "models", "work")]
+    actual = folders_of(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
+    assert actual == [str(tmp_path / name) for name in ("common", "far", "models", "work")]
     (tmp_path / "work/my.toml").write_text('base = "my.toml"\n[batch]\nplan = "../far"\n')
-    found = folders_of(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
-    assert found == [str(tmp_path / name) for name in ("far", "work")]
+    actual = folders_of(["train", "my.toml"], {"HOME": "/nowhere"}, tmp_path / "work")
+    assert actual == [str(tmp_path / name) for name in ("far", "work")]
 
 
 @pytest.mark.parametrize(
-    ("words", "expected"),
+    ("argv", "expected"),
     [
         (["train", "--out", "/opt/new/run"], ["/opt"]),
         (["train", "--out=/opt/new/run"], ["/opt"]),
@@ -248,8 +248,8 @@ def test_folders_named_further_away_are_bound(tmp_path, monkeypatch):
         (["train", "--resume", "never", "--set", "lr.base=0.1"], []),
     ],
 )
-def test_folders_outside_home(words, expected, tmp_path):
-    assert folders_of(words, {"HOME": str(tmp_path)}, tmp_path) == expected
+def test_folders_outside_home(argv, expected, tmp_path):
+    assert folders_of(argv, {"HOME": str(tmp_path)}, tmp_path) == expected
 
 
 # Commands
@@ -260,20 +260,20 @@ def test_run_prints_the_exact_command(tools, image, capsys):
     says(tools, "mpirun", HYDRA)
     command = ["container", "run", str(image), "--ranks", "2", "--bind", "/usr/share", "--dry-run"]
     assert run_command_line([*command, "--", "train", "--set", "train.epochs=1"]) == 0
-    words = printed(capsys)
-    assert words[0].startswith("APPTAINER_CACHEDIR=/")
-    assert words[1:6] == ["mpirun", "-n", "2", "apptainer", "exec"]
-    assert "--sharens" in words
-    assert words[words.index("/usr/share") - 1] == "--bind"
-    assert words[words.index(str(image)) :] == [
+    argv = printed(capsys)
+    assert argv[0].startswith("APPTAINER_CACHEDIR=/")
+    assert argv[1:6] == ["mpirun", "-n", "2", "apptainer", "exec"]
+    assert "--sharens" in argv
+    assert argv[argv.index("/usr/share") - 1] == "--bind"
+    assert argv[argv.index(str(image)) :] == [
         *[str(image), "hpctrain", "train", "--set", "train.epochs=1"]
     ]
 
 
-def test_run_becomes_the_launcher(tools, image):
+def test_run_execs_the_launcher(tools, image):
     apptainer(tools, {LABEL_MPI: "openmpi"})
-    says_words = "printf '%s ' \"$@\"; exit 75"
-    program(tools, "mpirun", f'case $1 in --version) echo "Open MPI";; *) {says_words};; esac')
+    echo_arguments = "printf '%s ' \"$@\"; exit 75"
+    program(tools, "mpirun", f'case $1 in --version) echo "Open MPI";; *) {echo_arguments};; esac')
     command = [sys.executable, "-m", "hpctrain", "container", "run", str(image), "--ranks", "3"]
     done = subprocess.run(
         [*command, "--", "train", "my config.toml"],
@@ -304,9 +304,9 @@ def test_run_takes_the_site_s_launcher_binds_and_variables(tools, image, capsys)
     )
     command = ["container", "run", str(image), "--site", "cluster.toml", "--ranks", "4"]
     assert run_command_line([*command, "--dry-run"]) == 0
-    words = printed(capsys)
-    assert "FI_PROVIDER=cxi" in words
-    assert words[words.index("srun") :] == [
+    argv = printed(capsys)
+    assert "FI_PROVIDER=cxi" in argv
+    assert argv[argv.index("srun") :] == [
         *["srun", "--mpi=pmi2", "-n", "4", "singularity", "exec"],
         *["--bind", "/opt/cray", "--bind", "/usr/share", "--no-home", str(image), "hpctrain"],
     ]
@@ -328,8 +328,8 @@ def test_without_mpirun_the_site_s_srun_starts_the_ranks(
     apptainer(tools, {LABEL_MPI: holds})
     says(tools, "srun", plugins)
     assert run_command_line(["container", "run", str(image), "--ranks", "4", "--dry-run"]) == 0
-    words = printed(capsys)
-    assert words[words.index("srun") :][: 4 + len(way)] == ["srun", *way, "-n", "4", "apptainer"]
+    argv = printed(capsys)
+    assert argv[argv.index("srun") :][: 4 + len(way)] == ["srun", *way, "-n", "4", "apptainer"]
     says(tools, "srun", "none")
     with pytest.raises(BackendError, match="this srun starts no"):
         app(["run", str(image), "--ranks", "4"], standalone_mode=False)
@@ -340,32 +340,32 @@ def test_mpirun_passes_the_site_s_variables_on(tools, image, capsys):
     Path("cluster.toml").write_text('scheduler = "pbs"\nenvironment = {UCX_TLS = "all"}\n')
     command = ["container", "run", str(image), "--site", "cluster.toml", "--ranks", "4"]
     assert run_command_line([*command, "--dry-run"]) == 0
-    words = printed(capsys)
-    assert words[words.index("mpirun") :][:5] == ["mpirun", "-n", "4", "-x", "UCX_TLS"]
+    argv = printed(capsys)
+    assert argv[argv.index("mpirun") :][:5] == ["mpirun", "-n", "4", "-x", "UCX_TLS"]
 
 
 def test_run_without_ranks_needs_no_launcher(tools, image, capsys):
     apptainer(tools, {LABEL_MPI: "openmpi"})
     assert run_command_line(["container", "run", str(image), "--dry-run", "--", "check"]) == 0
-    words = printed(capsys)
-    assert words[1:3] == ["apptainer", "exec"]
-    assert words[-2:] == ["hpctrain", "check"]
-    assert "--sharens" not in words
+    argv = printed(capsys)
+    assert argv[1:3] == ["apptainer", "exec"]
+    assert argv[-2:] == ["hpctrain", "check"]
+    assert "--sharens" not in argv
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
         (["--ranks", "2", "--launcher", "mpirun"], "not both"),
         (["--launcher", "mpirun 'x"], "No closing quotation"),
     ],
 )
-def test_run_refuses(tools, image, words, message):
+def test_run_refuses(tools, image, argv, message):
     with pytest.raises(UsageError, match=message):
-        app(["run", str(image), *words], standalone_mode=False)
+        app(["run", str(image), *argv], standalone_mode=False)
 
 
-def test_inspect_says_who_starts_it(tools, image, capsys):
+def test_inspect_lists_compatible_launchers(tools, image, capsys):
     apptainer(tools, {LABEL_MPI: "mpich", "org.hpctrain.torch": "2.13.0"})
     assert run_command_line(["container", "inspect", str(image)]) == 0
     shown = capsys.readouterr()
@@ -378,30 +378,30 @@ def test_build_prints_the_exact_command(tools, capsys):
     apptainer(tools, {})
     command = ["container", "build", "out.sif", "--mpi", "mpich", "--cuda", "--dry-run"]
     assert run_command_line([*command, "--build-arg", "wheels=/mnt", "--bind", "/w:/mnt"]) == 0
-    words = printed(capsys)
-    assert words[:2] == ["cd", str(ROOT)]
-    assert words[-2:] == [str(Path("out.sif").absolute()), "containers/hpctrain-mpich.def"]
-    assert "containers/cuda.args" in words
-    assert "wheels=/mnt" in words
-    assert "/w:/mnt" in words
+    argv = printed(capsys)
+    assert argv[:2] == ["cd", str(ROOT)]
+    assert argv[-2:] == [str(Path("out.sif").absolute()), "containers/hpctrain-mpich.def"]
+    assert "containers/cuda.args" in argv
+    assert "wheels=/mnt" in argv
+    assert "/w:/mnt" in argv
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("argv", "message"),
     [
         (["there.sif"], "exists: remove it"),
         (["new.sif", "--build-arg", "wheels"], "write NAME=VALUE"),
         (["new.sif", "--source", "."], "no checkout of hpctrain"),
     ],
 )
-def test_build_refuses(tools, words, message):
+def test_build_refuses(tools, argv, message):
     apptainer(tools, {})
     Path("there.sif").touch()
     with pytest.raises(UsageError, match=message):
-        app(["build", *words], standalone_mode=False)
+        app(["build", *argv], standalone_mode=False)
 
 
-def test_the_own_checkout_is_found():
+def test_image_source_defaults_to_this_checkout():
     assert find_image_source().folder == ROOT
 
 
@@ -414,18 +414,18 @@ def test_a_dry_run_of_build_needs_no_apptainer(tools, capsys, monkeypatch):
 
 def build_with(requirements: bytes, *options: str) -> None:
     Path("mine.txt").write_bytes(requirements)
-    words = ["build", "out.sif", "--requirements", "mine.txt", "--dry-run", *options]
-    app(words, standalone_mode=False)
+    argv = ["build", "out.sif", "--requirements", "mine.txt", "--dry-run", *options]
+    app(argv, standalone_mode=False)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_requirements_are_installed_with_the_torch_that_they_pin(tools, capsys, encoding):
     text = "torch == 2.12.0  # mine\r\ntorchvision\r\nx @ git+https://example.org/x\r\n/mnt/y.whl"
     build_with(text.encode(encoding), "--bind", "wheels:/mnt")
-    words = printed(capsys)
-    assert f"requirements={Path('mine.txt').absolute()}" in words
-    assert "torch=torch==2.12.0" in words
-    assert f"{Path('wheels').absolute()}:/mnt" in words
+    argv = printed(capsys)
+    assert f"requirements={Path('mine.txt').absolute()}" in argv
+    assert "torch=torch==2.12.0" in argv
+    assert f"{Path('wheels').absolute()}:/mnt" in argv
 
 
 @pytest.mark.parametrize(
@@ -448,6 +448,6 @@ def test_requirements_that_cannot_work_are_refused_before_the_build(tools, line,
         build_with(b"numpy\n" + line)
 
 
-def test_build_words():
-    words = build_words("x.def", "x.sif", arguments=["a=b c"], flags=["--fakeroot"])
-    assert words == ["apptainer", "build", "--build-arg", "a=b c", "--fakeroot", "x.sif", "x.def"]
+def test_build_command_line():
+    argv = build_words("x.def", "x.sif", arguments=["a=b c"], flags=["--fakeroot"])
+    assert argv == ["apptainer", "build", "--build-arg", "a=b c", "--fakeroot", "x.sif", "x.def"]

@@ -17,11 +17,11 @@ FILES = {
 
 @pytest.mark.parametrize("kind", FILES)
 def test_advice_names_the_missing_packages_themselves(kind):
-    found = [
+    result = [
         f"{file.relative_to(ROOT)}:{number}"
         for pattern in FILES[kind]
         for file in sorted(ROOT.glob(pattern))
         for number, line in enumerate(file.read_text().splitlines(), start=1)
         if BY_NAME.search(line)
     ]
-    assert not found
+    assert not result

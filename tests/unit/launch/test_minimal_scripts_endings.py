@@ -1,4 +1,4 @@
-"""When jobs/minimal-*.sh ask for their continuation, and when they do not."""
+"""The requeue conditions of the hand-written scripts jobs/minimal-*.sh."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`hpctrain.submit`: the script of the command, and a handle that tells how the run stands."""
+"""`hpctrain.submit`: the job script that it writes, and the job handle that it returns."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from job_fakes import Fakes
 from typer.main import get_command
+from typer.testing import CliRunner
 
 import hpctrain
 from hpctrain.cli.main import app
@@ -36,28 +37,28 @@ STATUS = {
 
 @pytest.fixture
 def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
-    made = Fakes(tmp_path / "fakes")
-    for name, says in {
+    stubs = Fakes(tmp_path / "fakes")
+    for name, response in {
         "sbatch": "41\n",
         "squeue": "",
         "qsub": "5.s\n",
         "qselect": "",
     }.items():
-        made.add(name)
-        (made.folder / f"{name}-says").write_text(says)
-    for name, value in made.variables(HOME=tmp_path / "home").items():
+        stubs.add(name)
+        (stubs.folder / f"{name}-says").write_text(response)
+    for name, value in stubs.variables(HOME=tmp_path / "home").items():
         monkeypatch.setenv(name, value)
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
-    return made
+    return stubs
 
 
-def says(run: Path, state: str, **more: object) -> None:
+def says(run: Path, state: str, **extra: object) -> None:
     run.mkdir(parents=True, exist_ok=True)
-    (run / "status.json").write_text(json.dumps(STATUS | {"state": state} | more))
+    (run / "status.json").write_text(json.dumps(STATUS | {"state": state} | extra))
 
 
-def test_a_dictionary_is_kept_beside_the_script_and_the_run_is_followed(fakes):
+def test_dict_config_is_stored_with_the_script_and_the_handle_tracks_the_run(fakes):
     says(Path("runs/mine"), "stopped")  # by an earlier job
     job = hpctrain.submit(RUN, scheduler="slurm", nodes=2, time="4h", set=["lr.base=0.2"])
     assert (job.id, job.folder) == ("41", Path("runs/mine"))
@@ -88,21 +89,21 @@ def test_a_dictionary_is_kept_beside_the_script_and_the_run_is_followed(fakes):
     )
 
 
-def test_the_cluster_that_took_the_job_is_asked(fakes):
+def test_state_is_queried_on_the_cluster_that_accepted_the_job(fakes):
     (fakes.folder / "sbatch-says").write_text("41;wice\n")
-    asked = 'case "$*" in *--clusters=wice*) echo PENDING ;; esac\n'
-    fakes.add("squeue", f"#!/bin/bash\n{asked}")
+    script = 'case "$*" in *--clusters=wice*) echo PENDING ;; esac\n'
+    fakes.add("squeue", f"#!/bin/bash\n{script}")
     job = hpctrain.submit(RUN, scheduler="slurm", directive=["--clusters=wice"])
     assert (job.id, job.cluster, job.state) == ("41", "wice", "waiting")
 
 
-def test_what_a_profile_says_of_gpus_and_arrays_counts_where_nothing_is_given(fakes):
+def test_profile_supplies_defaults_for_gpus_and_arrays(fakes):
     Path("mine.toml").write_text('scheduler = "slurm"\ngpu_kind = "a100"\nat_once = 2\n')
-    given = {"gpus_per_node": 4, "site": "mine.toml"}
-    text = hpctrain.submit(RUN, **given).script.read_text()
+    options = {"gpus_per_node": 4, "site": "mine.toml"}
+    text = hpctrain.submit(RUN, **options).script.read_text()
     assert "#SBATCH --ntasks-per-node=4\n" in text
     assert "#SBATCH --gpus-per-node=a100:4\n" in text
-    text = hpctrain.submit(RUN, **given | {"gpus_per_node": "v100:2"}).script.read_text()
+    text = hpctrain.submit(RUN, **options | {"gpus_per_node": "v100:2"}).script.read_text()
     assert "#SBATCH --gpus-per-node=v100:2\n" in text
     assert "gpus-per-node" not in hpctrain.submit(RUN, site="mine.toml").script.read_text()
     _, job = job_for(request({"site": "mine.toml", "seeds": "1-3"}))
@@ -111,7 +112,7 @@ def test_what_a_profile_says_of_gpus_and_arrays_counts_where_nothing_is_given(fa
     assert job.tasks == "0-2"
 
 
-def test_any_option_of_a_job_can_stand_in_a_profile_and_is_outdone_by_hand(fakes):
+def test_every_job_option_is_a_profile_key_that_the_user_can_override(fakes):
     """One row of a table makes the option, the argument and the key."""
     Path("mine.toml").write_text('scheduler = "slurm"\nqueue = "gpu"\naccount = "p1"\nnodes = 3\n')
     text = hpctrain.submit(RUN, site="mine.toml", account="p2").script.read_text()
@@ -119,12 +120,12 @@ def test_any_option_of_a_job_can_stand_in_a_profile_and_is_outdone_by_hand(fakes
     assert "#SBATCH --nodes=3\n" in text
     command = get_command(app).commands["submit"]
     for name in (row.name for row in rows(JobOptions)):
-        assert name in {one.name for one in command.params}
+        assert name in {member.name for member in command.params}
         assert name in Site.model_fields
-        assert name in {one.name for one in fields(Job)}
+        assert name in {member.name for member in fields(Job)}
 
 
-def test_a_program_of_ones_own_under_pbs(fakes):
+def test_user_script_under_pbs(fakes):
     job = hpctrain.submit(command=["python", "train.py"], scheduler="pbs", mem="8G")
     assert (job.id, job.name) == ("5.s", "train")
     assert "mem=8gb" in job.script.read_text()
@@ -153,7 +154,7 @@ def test_a_mistake_submits_nothing(options, message, fakes):
     assert fakes.words("sbatch") == []
 
 
-def test_a_scheduler_that_refuses_to_answer_is_no_end_of_the_run(fakes):
+def test_wait_survives_a_scheduler_error(fakes):
     job = hpctrain.submit(RUN, scheduler="slurm")
     (fakes.folder / "squeue-code").write_text("1")
     with pytest.raises(BackendError, match="squeue ended with 1"):
@@ -163,16 +164,33 @@ def test_a_scheduler_that_refuses_to_answer_is_no_end_of_the_run(fakes):
     assert job.wait(every_s=0) == "complete"
 
 
-def test_a_cell_that_runs_again_names_the_job_that_is_there(fakes):
+def test_second_submission_warns_about_the_queued_job(fakes):
     (fakes.folder / "squeue-says").write_text("40 40 RUNNING, start N/A, None\n")
     with pytest.warns(UserWarning, match="called mine .* already: 40 RUNNING.* runs/mine too"):
         assert hpctrain.submit(RUN, scheduler="slurm").id == "41"
 
 
-def test_only_a_scheduler_s_own_file_calls_its_commands():
+def test_scheduler_commands_are_called_only_from_scheduler_modules():
     package = Path(hpctrain.__file__).parent
     commands = r'"(squeue|sinfo|sacctmgr|scancel|scontrol|sbatch|qstat|qselect|qsub|qdel)"'
     files = package.rglob("*.py")
-    found = {file.relative_to(package) for file in files if re.search(commands, file.read_text())}
+    result = {file.relative_to(package) for file in files if re.search(commands, file.read_text())}
     scripts = {Path("launch/slurm_script.py"), Path("launch/pbs_script.py")}
-    assert found - scripts == {Path(f"runs/schedulers/{name}.py") for name in SCHEDULERS}
+    assert result - scripts == {Path(f"runs/schedulers/{name}.py") for name in SCHEDULERS}
+
+
+@pytest.mark.parametrize("name", ["min_nodes", "at_least"])
+def test_min_nodes_and_its_alias_work_as_keyword_profile_key_and_flag(name, fakes):
+    Path("mine.toml").write_text(f'scheduler = "slurm"\nlauncher = "srun"\n{name} = 2\n')
+    by_keyword = hpctrain.submit(RUN, scheduler="slurm", nodes=4, **{name: 2}).script.read_text()
+    by_profile = hpctrain.submit(RUN, site="mine.toml", nodes=4).script.read_text()
+    flag = f"--{name.replace('_', '-')}"
+    argv = ["submit", "--dry-run", "--scheduler", "slurm", "--nodes", "4", flag, "2"]
+    by_flag = CliRunner().invoke(app, argv).stdout
+    for script in (by_keyword, by_profile, by_flag):
+        assert "\nmin_nodes=2 " in script
+
+
+def test_min_nodes_together_with_its_alias_is_refused(fakes):
+    with pytest.raises(UsageError, match="at_least is another name for min_nodes"):
+        hpctrain.submit(RUN, scheduler="slurm", nodes=4, min_nodes=2, at_least=3)

@@ -1,4 +1,4 @@
-"""`hpctrain site new`: a profile from what a login node says (stand-ins of its commands)."""
+"""`hpctrain site new`: drafting a site profile from the output of fake scheduler commands."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
     return fakes
 
 
-def answer(login: Fakes, says: dict[str, str]) -> None:
-    for name, text in says.items():
+def answer(login: Fakes, responses: dict[str, str]) -> None:
+    for name, text in responses.items():
         login.add(name)
         (login.folder / f"{name}-says").write_text(text)
 
@@ -83,10 +83,10 @@ def test_slurm_with_open_mpi(login, capsys, monkeypatch):
 def test_the_launcher_fits_the_library(mpirun, plugins, expected, login):
     answer(login, SAYS | {"mpirun": mpirun, "srun": plugins})
     text = draft("mine", {})
-    found = {
+    result = {
         key: value.strip('"') for key, _, value in (r.partition(" = ") for r in text.split("\n"))
     }
-    assert (found["launcher"], found["mpi"], found.get("srun_mpi")) == expected
+    assert (result["launcher"], result["mpi"], result.get("srun_mpi")) == expected
     assert ("does not say whose it is" in text) == (mpirun == "something else")
     assert ('MPI4PY_MPIABI = "mpich"' in text) == mpirun.startswith("Intel")
     (login.folder / "mine.toml").write_text(text)
@@ -104,7 +104,7 @@ def test_cray_has_no_launcher_but_srun(environment, login):
     assert "load the MPI module" not in text
 
 
-def test_what_a_scheduler_says_in_another_form_is_passed_on(login):
+def test_unparsed_scheduler_output_is_passed_on(login):
     rows = "cpu|1:00|4|128|N/A|(null)\ncpu|1:00|4|128|5\n\x1b[31mred\n"
     answer(login, SAYS | {"sinfo": rows, "sacctmgr": "proj1\n", "scontrol": "none"})
     text = draft("mine", {})
@@ -154,9 +154,7 @@ SITES = {
 
 
 @pytest.mark.parametrize("where", SITES)
-def test_a_job_that_tries_the_new_profile_starts_as_asked(
-    where, login, tmp_path, monkeypatch, capsys
-):
+def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypatch, capsys):
     environment, mpirun, plugins, way = SITES[where]
     answer(login, SAYS | {"srun": plugins, "squeue": "", "mpirun": mpirun or ""})
     if mpirun is None:
@@ -178,8 +176,8 @@ def test_a_job_that_tries_the_new_profile_starts_as_asked(
     if where == "clusters":
         assert "--clusters=wice" in login.words("squeue")
     Path("train.py").touch()
-    asked = "--site mine --time 1h --nodes 2 --ranks-per-node 3 --cpus-per-rank 8"
-    assert run_command_line(["submit", *asked.split(), "--out", "wide", "--", "train.py"]) == 0
+    options = "--site mine --time 1h --nodes 2 --ranks-per-node 3 --cpus-per-rank 8"
+    assert run_command_line(["submit", *options.split(), "--out", "wide", "--", "train.py"]) == 0
     assert "ranks: 6, cores: 8\n" in Path("runs/wide.job/slurm-41.log").read_text()
 
 
@@ -201,7 +199,7 @@ def test_a_profile_that_does_not_work_is_corrected_and_tried_again(
     assert "#SBATCH --gpus-per-node=a100:4\n" in Path("runs/try-mine.job/job-001.sh").read_text()
 
 
-def test_gpus_are_asked_for_by_their_kind_where_there_is_one(login):
+def test_profile_sets_the_gpu_type_if_the_cluster_has_only_one(login):
     answer(login, SAYS | {"scontrol": "MaxArraySize            = 101\n"})
     text = draft("mine", {})
     assert 'gpu_kind = "a100"\n' in text
@@ -220,7 +218,7 @@ def test_of_several_clusters_without_a_first_one_must_be_chosen(login):
         draft("mine", {})
 
 
-def test_no_array_is_wider_than_a_routing_queue_of_pbs_hands_on(login):
+def test_array_is_throttled_to_the_limit_of_a_pbs_routing_queue(login):
     queues = {
         "prod": {"queue_type": "Route", "route_destinations": "small,large"},
         "small": {"queue_type": "Execution", "max_queued": "[u:PBS_GENERIC=10]"},

@@ -1,4 +1,4 @@
-"""`hpctrain submit` as a command: options, profiles, the kept script, what sbatch answers."""
+"""The `hpctrain submit` command: options, site profiles, stored scripts and sbatch's errors."""
 
 from __future__ import annotations
 
@@ -28,24 +28,24 @@ SLURM = ("--scheduler", "slurm")
 @pytest.fixture
 def fakes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
     """Stand-ins on PATH, and an empty working folder."""
-    made = Fakes(tmp_path / "fakes")
-    made.add("sbatch")
-    (made.folder / "sbatch-says").write_text("41;wide\n")
-    for name, value in made.variables(HOME=tmp_path / "home").items():
+    stubs = Fakes(tmp_path / "fakes")
+    stubs.add("sbatch")
+    (stubs.folder / "sbatch-says").write_text("41;wide\n")
+    for name, value in stubs.variables(HOME=tmp_path / "home").items():
         monkeypatch.setenv(name, value)
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
-    return made
+    return stubs
 
 
 @pytest.fixture
 def submit(fakes, monkeypatch, capsys):
     """Run `hpctrain submit ...`: exit code, stdout, stderr."""
 
-    def run(*words: str) -> tuple[int, str, str]:
-        monkeypatch.setattr(sys, "argv", ["hpctrain", "submit", *words])
+    def run(*argv: str) -> tuple[int, str, str]:
+        monkeypatch.setattr(sys, "argv", ["hpctrain", "submit", *argv])
         monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
-        code = run_command_line(["submit", *words])
+        code = run_command_line(["submit", *argv])
         return code, *capsys.readouterr()
 
     return run
@@ -67,28 +67,28 @@ def test_the_script_is_kept_and_submitted(submit, fakes):
 
 
 def test_a_job_for_more_nodes_than_there_are_is_named_at_once(submit, fakes):
-    says = 'case "$*" in *%D*) echo 9 all ;; *--jobs=41*) echo "41 41 PENDING, x, {}" ;; esac'
-    fakes.add("squeue", "#!/bin/bash\n" + says.format("PartitionConfig"))
+    response = 'case "$*" in *%D*) echo 9 all ;; *--jobs=41*) echo "41 41 PENDING, x, {}" ;; esac'
+    fakes.add("squeue", "#!/bin/bash\n" + response.format("PartitionConfig"))
     fakes.add("sinfo", "#!/bin/bash\necho 2")
     _, _, err = submit(CONFIG, *SLURM, "--nodes", "9")
     assert "waits for ever: it asks for 9 nodes, and the partition has 2: cancel it, and ask" in err
-    fakes.add("squeue", "#!/bin/bash\n" + says.format("Priority"))
+    fakes.add("squeue", "#!/bin/bash\n" + response.format("Priority"))
     assert submit(CONFIG, *SLURM)[2] == ""
 
 
 @pytest.mark.parametrize(
-    ("words", "mode"),
+    ("argv", "mode"),
     [
         ([CONFIG], 0o644),
         ([CONFIG, "--env", "TOKEN=made-up"], 0o600),
         (["--", "python", "train.py", "--token", "made-up"], 0o600),
     ],
 )
-def test_a_script_that_may_hold_a_password_is_its_owners(words, mode, submit):
+def test_script_that_may_hold_a_password_is_owner_only(argv, mode, submit):
     before = os.umask(0o022)
     try:
         for _ in range(2):
-            submit(*SLURM, "--name", "job", *words)
+            submit(*SLURM, "--name", "job", *argv)
             (script,) = Path("runs/job.job").glob("*.sh")
             assert script.stat().st_mode & 0o777 == mode
             script.chmod(0o644)  # as an earlier release left it
@@ -96,7 +96,7 @@ def test_a_script_that_may_hold_a_password_is_its_owners(words, mode, submit):
         os.umask(before)
 
 
-def test_a_job_that_submits_another_keeps_its_own_variables(submit, fakes, monkeypatch):
+def test_nested_submission_does_not_inherit_slurm_variables(submit, fakes, monkeypatch):
     """Else srun would take them for options of the new one."""
     fakes.add("sbatch", '#!/bin/bash\nenv | grep ^SLURM_ >"$FAKE/seen"\necho 42\n')
     for name in ("SLURM_MEM_PER_CPU", "SLURM_CPU_BIND", "SLURM_CONF", "SLURM_CLUSTERS"):
@@ -115,15 +115,15 @@ def test_the_job_runs_the_hpctrain_that_wrote_it(submit, fakes):
 
 
 @pytest.mark.parametrize(
-    ("given", "written"),
+    ("time_limit", "written"),
     [
         ("30m", "00:30:00"), ("1.5h", "01:30:00"), ("2d", "2-00:00:00"), ("90:00", "01:30:00"),
         ("4:00:00", "04:00:00"), ("36:0:0", "1-12:00:00"), ("1-12", "1-12:00:00"),
         ("1-12:30", "1-12:30:00"), ("1-12:30:15", "1-12:30:15"), (" 0:90:00 ", "01:30:00"),
     ],
 )  # fmt: skip
-def test_time_limits_as_slurm_and_pbs_write_them(given, written, submit):
-    assert submit(CONFIG, *SLURM, "--time", given)[0] == 0
+def test_time_limits_as_slurm_and_pbs_write_them(time_limit, written, submit):
+    assert submit(CONFIG, *SLURM, "--time", time_limit)[0] == 0
     assert f"#SBATCH --time={written}\n" in Path("runs/digits.job/job-001.sh").read_text()
 
 
@@ -131,11 +131,11 @@ def test_an_edited_script_stays_as_it_is(submit):
     submit(CONFIG, *SLURM)
     first = Path("runs/digits.job/job-001.sh")
     submit(CONFIG, *SLURM)
-    kept = "runs/digits.job/config-001.toml"
-    assert files() == [kept, str(first)], "the same script is not written twice"
+    stored = "runs/digits.job/config-001.toml"
+    assert files() == [stored, str(first)], "the same script is not written twice"
     first.write_text(edited := first.read_text() + "# mine\n")
     submit(CONFIG, *SLURM)
-    assert files() == [kept, str(first), "runs/digits.job/job-002.sh"]
+    assert files() == [stored, str(first), "runs/digits.job/job-002.sh"]
     assert first.read_text() == edited
 
 
@@ -146,13 +146,13 @@ def test_a_job_trains_what_was_submitted(submit, fakes):
         Path("common.toml").write_text(f'base = "{CONFIG}"\n[lr]\nbase = {lr}\n')
         assert submit("my.toml", *SLURM)[0] == 0
     for number, lr in ((1, 0.1), (2, 0.003)):
-        kept = f"runs/my.job/config-00{number}.toml"
-        assert f"\ntrain+=({kept})\n" in Path(f"runs/my.job/job-00{number}.sh").read_text()
-        run = load(kept).run
+        stored = f"runs/my.job/config-00{number}.toml"
+        assert f"\ntrain+=({stored})\n" in Path(f"runs/my.job/job-00{number}.sh").read_text()
+        run = load(stored).run
         assert (run.name, run.train.steps, run.lr.base) == ("my", 3, lr)
 
 
-def test_sbatch_s_own_letters_are_understood(submit):
+def test_sbatch_short_options_are_accepted(submit):
     letters = "-N 2 -t 4h -p gpu -A proj -J nam -c 4"
     code, script, _ = submit(CONFIG, *SLURM, *letters.split(), "--dry-run")
     assert code == 0
@@ -179,22 +179,22 @@ def test_the_run_folder_names_the_job(submit):
 
 
 @pytest.mark.parametrize(
-    ("words", "name"),
+    ("argv", "name"),
     [
         (("01.toml",), "run-01"),
         (("--", "python", "-m", "pkg.train", "-m", "x"), "pkg.train"),
         (("--", "python", "-u", "src/fit.py", "-m", "x"), "fit"),
     ],
 )
-def test_every_job_has_a_name(words, name, submit):
+def test_every_job_has_a_name(argv, name, submit):
     Path("01.toml").write_text(f'base = "{CONFIG}"')
-    assert submit(*SLURM, *words)[0] == 0
+    assert submit(*SLURM, *argv)[0] == 0
     assert Path(f"runs/{name}.job/job-001.sh").exists()
 
 
-def test_one_core_beside_a_gpu_is_remarked_on(submit):
-    for words, remarked in [("", True), ("--cpus-per-rank 8", False)]:
-        code, _, err = submit(CONFIG, *SLURM, "--gpus-per-node", "4", *words.split(), "--dry-run")
+def test_single_core_per_gpu_gives_a_warning(submit):
+    for argv, remarked in [("", True), ("--cpus-per-rank 8", False)]:
+        code, _, err = submit(CONFIG, *SLURM, "--gpus-per-node", "4", *argv.split(), "--dry-run")
         assert (code, "--cpus-per-rank 8 asks for more" in err) == (0, remarked)
 
 
@@ -236,7 +236,7 @@ def test_a_dry_run_succeeds_with_a_warning_where_slurm_does_not_answer(
 
 
 @pytest.mark.parametrize("dry_run", [[], ["--dry-run"]])
-def test_what_would_go_wrong_after_the_queue_is_said_before(submit, monkeypatch, dry_run):
+def test_mismatches_are_reported_before_queueing(submit, monkeypatch, dry_run):
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     full = (str(ROOT / "configs" / "full.toml"), *SLURM, *dry_run)
     code, _, err = submit(*full, "--nodes=4", "--ranks-per-node=2", "--seeds=1-3")
@@ -252,7 +252,7 @@ def test_what_would_go_wrong_after_the_queue_is_said_before(submit, monkeypatch,
     assert 'warning: the job asks for GPUs, but train.device = "cpu"' in submit(*full, *on_cpu)[2]
 
 
-def test_what_sbatch_says_is_passed_on(submit, fakes):
+def test_sbatch_errors_are_passed_on(submit, fakes):
     (fakes.folder / "sbatch-code").write_text("1")
     (fakes.folder / "sbatch-says").write_text("sbatch: error: invalid partition\n")
     code, _, err = submit(CONFIG, *SLURM, "--partition", "gpu")
@@ -279,7 +279,7 @@ def test_a_scheduler_that_is_not_here_is_named(submit, monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "message"),
+    ("argv", "code", "message"),
     [
         ((), 2, "--scheduler slurm or pbs"),
         (("--scheduler", "lsf"), 2, "slurm or pbs"),
@@ -309,9 +309,9 @@ def test_a_scheduler_that_is_not_here_is_named(submit, monkeypatch, tmp_path):
         ((*SLURM, "--nodes", "0"), 2, "--nodes"),
     ],
 )
-def test_a_mistake_submits_nothing(words, code, message, submit, fakes):
-    found, _, err = submit(CONFIG, *words)
-    assert (found, message in err) == (code, True), err
+def test_a_mistake_submits_nothing(argv, code, message, submit, fakes):
+    exit_code, _, err = submit(CONFIG, *argv)
+    assert (exit_code, message in err) == (code, True), err
     assert files() == []
     assert fakes.words("sbatch") == []
 
@@ -330,7 +330,7 @@ def test_an_image_of_another_mpi_is_refused(submit, fakes):
     assert "not-here.sif is not checked: no such file here" in err
 
 
-def test_a_container_shows_what_profile_and_grid_name(submit, tmp_path, monkeypatch):
+def test_container_binds_the_paths_of_profile_and_grid(submit, tmp_path, monkeypatch):
     monkeypatch.setattr(hybrid_container_mpi, "ALWAYS_BOUND", ())
     a, b, c = folders = [tmp_path / name for name in "abc"]
     for folder in folders:
@@ -338,12 +338,12 @@ def test_a_container_shows_what_profile_and_grid_name(submit, tmp_path, monkeypa
     Path("mine.toml").write_text(f'scheduler = "slurm"\nenvironment = {{HPCTRAIN_DATA = "{a}"}}\n')
     data = '[data]\nkind = "images"\ntrain = "x"\nstage = "$TMPDIR"\n'
     Path("my.toml").write_text(f'base = "{CONFIG}"\n{data}')
-    words = ("--site", "mine.toml", "--container", "x.sif", "--grid", f"data.root={b},{c}")
-    _, out, _ = submit("my.toml", *words, "--dry-run")
+    argv = ("--site", "mine.toml", "--container", "x.sif", "--grid", f"data.root={b},{c}")
+    _, out, _ = submit("my.toml", *argv, "--dry-run")
     assert {'"${TMPDIR:-/tmp}"', str(a), str(b), str(c)} <= set(re.findall(r"--bind ([^ )]+)", out))
 
 
-def test_a_profile_with_a_set_up_brings_its_own_hpctrain(submit, tmp_path, monkeypatch):
+def test_profile_setup_provides_hpctrain(submit, tmp_path, monkeypatch):
     monkeypatch.setenv("HPCTRAIN_SITES", str(tmp_path / "sites"))
     (tmp_path / "sites").mkdir()
     (tmp_path / "sites" / "mine.toml").write_text(
@@ -359,17 +359,17 @@ def test_a_profile_with_a_set_up_brings_its_own_hpctrain(submit, tmp_path, monke
 
 
 def test_profiles_are_looked_for_in_three_places(tmp_path):
-    own, home = tmp_path / "own", tmp_path / "home"
+    sites_dir, home = tmp_path / "own", tmp_path / "home"
     folder = home / ".config" / "hpctrain" / "sites"
-    for place in (own, folder):
+    for place in (sites_dir, folder):
         place.mkdir(parents=True)
         (place / "both.toml").write_text(f'scheduler = "pbs"\ntitle = "{place.name}"\n')
     (folder / "generic-pbs.toml").write_text('scheduler = "pbs"\ntitle = "mine"\n')
-    environment = {"HPCTRAIN_SITES": str(own), "HOME": str(home)}
+    environment = {"HPCTRAIN_SITES": str(sites_dir), "HOME": str(home)}
     assert load_site("both", environment).title == "own"
     assert load_site("both", {"HOME": str(home)}).title == "sites"
     assert load_site("generic-pbs", environment).title == "mine"
-    assert load_site(str(own / "both.toml"), {}).title == "own"
+    assert load_site(str(sites_dir / "both.toml"), {}).title == "own"
     assert {"generic-slurm", "generic-pbs", "slingshot-slurm", "pals-pbs"} <= set(known_sites({}))
 
 
@@ -382,7 +382,7 @@ def test_the_shipped_profiles_are_good(name):
     assert len([note for note in notes if note.startswith("Not tried: ")]) == 1
 
 
-def test_sums_between_gpus_take_the_site_s_own_network():
+def test_gpu_profiles_load_the_rccl_network_plugin():
     """RCCL goes over TCP unless it finds a plugin."""
     assert "rccl-net-plugin" in load_site("frontier", {}).modules
     lumi = load_site("lumi-g", {})
@@ -468,13 +468,13 @@ def test_help_is_printed_without_loading_torch_or_mpi():
     assert "--gpus-per-node" in done.stdout
 
 
-def test_what_is_left_of_a_budget_is_said(submit):
-    told = {"job": "7", "nodes": 5, "began_s": 0.0, "seen_s": 7200.0, "format": 1}
+def test_remaining_budget_is_printed(submit):
+    fields = {"job": "7", "nodes": 5, "began_s": 0.0, "seen_s": 7200.0, "format": 1}
     claim = Path("runs/digits/claims/00000001")
     claim.mkdir(parents=True)
-    (claim / "node_hours.json").write_text(json.dumps(told))
-    words = (CONFIG, *SLURM, "--nodes", "4", "--spare", "1", "--set", "lr.schedule=wsd", "--set")
-    _, script, err = submit("--dry-run", *words, "train.budget=200 node-hours")
+    (claim / "node_hours.json").write_text(json.dumps(fields))
+    argv = (CONFIG, *SLURM, "--nodes", "4", "--spare", "1", "--set", "lr.schedule=wsd", "--set")
+    _, script, err = submit("--dry-run", *argv, "train.budget=200 node-hours")
     assert "10 node-hours are used and 190 node-hours left, 38 h on 5 nodes" in err
     assert 'export HPCTRAIN_ALLOCATION="$SLURM_JOB_ID $SLURM_JOB_NUM_NODES $((' in script
-    assert submit(*words, "train.steps=3")[2] == ""
+    assert submit(*argv, "train.steps=3")[2] == ""

@@ -1,4 +1,4 @@
-"""What a job script makes of a run's end, and how it asks for the continuation."""
+"""How a job script determines a run's exit code, and when it requeues the job."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ JOB = Job(
 
 
 class Runs(Fakes):
-    """A folder where job scripts run, and what hpctrain writes about a run."""
+    """A folder in which job scripts run against fake programs and prepared status files."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__(folder / "fakes")
@@ -43,7 +43,7 @@ class Runs(Fakes):
     def writes(
         self, name: str, state: Literal["stopped", "complete", "failed"], code: int, job: str = "7"
     ) -> None:
-        """Keep the status.json of a run that ended so, for the step `says:NAME:...`."""
+        """Store a status.json for the fake hpctrain to write at the plan step `says:NAME:...`."""
         folder = self.folder / f"{name}-run"
         folder.mkdir(exist_ok=True)
         self._monkeypatch.setenv("SLURM_JOB_ID", job)
@@ -51,7 +51,7 @@ class Runs(Fakes):
         (folder / "status.json").rename(self.folder / name)
 
     def run_script(self, job: Job = JOB, **variables: object) -> tuple[int, str]:
-        """Exit code and output; the scheduler is asked again at once."""
+        """Run a job's script without its retry delays; return its exit code and output."""
         return self.run(quick(render(job, SLURM)), self.here, **variables)
 
 
@@ -66,25 +66,25 @@ def quick(script: str) -> str:
 
 
 @pytest.mark.parametrize("launcher", [137, 139, 143, 1, 0])
-def test_a_launcher_that_hides_the_code_or_crashes_is_not_believed(launcher, runs):
+def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
     """PALS and srun with pmi2 hide it, Open MPI's mpirun may crash after the ranks have left."""
     runs.writes("stopped", "stopped", 75)
     runs.plan(*[f"says:stopped:{launcher}"] * 4)
     for start in range(4):
         runs.writes("stopped", "stopped", 75)
-        code, said = runs.run_script(SLURM_RESTART_COUNT=start)
+        code, output = runs.run_script(SLURM_RESTART_COUNT=start)
         assert code == 75, "a good end never counts as a failure"
-        assert f"the launcher ended with {launcher}, the run with 75" in said
+        assert f"the launcher ended with {launcher}, the run with 75" in output
     assert runs.words("scontrol") == ["requeue", "7"] * 4
 
 
 @pytest.mark.parametrize(("after_s", "waits"), [(0, 30), (3590, 2)])
-def test_a_launcher_that_stays_when_the_ranks_have_left_holds_no_job(runs, after_s, waits):
+def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits):
     """Nor does the time limit cut the job off before it has asked for the next one."""
     runs.writes("stopped", "stopped", 75)
     runs.add("sleep", '#!/bin/bash\necho "$*" >>"$FAKE/slept"\nexec /bin/sleep 0.05\n')
-    says = 'mkdir -p runs/run && cp "$FAKE/stopped" runs/run/status.json'
-    runs.add("srun", f"#!/bin/bash\n{says}\nexec /bin/sleep 60\n")
+    write_status = 'mkdir -p runs/run && cp "$FAKE/stopped" runs/run/status.json'
+    runs.add("srun", f"#!/bin/bash\n{write_status}\nexec /bin/sleep 60\n")
     script = render(JOB, SLURM).replace("SECONDS=0 ", f"SECONDS={after_s} ")
     assert runs.run(script, runs.here)[0] == 75
     assert runs.words("scontrol") == ["requeue", "7"]
@@ -101,7 +101,7 @@ def test_a_launcher_that_stays_when_the_ranks_have_left_holds_no_job(runs, after
         ("failed", 70, 137, "pmi2"),  # which returns 137 after every abort
     ],
 )
-def test_an_end_for_good_is_not_tried_again(state, code, launcher, mpi, runs):
+def test_permanent_error_is_not_retried(state, code, launcher, mpi, runs):
     runs.writes("ended", state, code)
     runs.plan(f"says:ended:{launcher}")
     script = render(JOB, Site(scheduler="slurm", launcher="srun", srun_mpi=mpi))
@@ -137,7 +137,7 @@ def test_what_an_earlier_attempt_or_another_job_wrote_does_not_count(runs):
     assert runs.run_script(SLURM_RESTART_COUNT=2)[0] == 139
 
 
-def test_a_run_that_was_cut_off_has_not_ended_well(runs, monkeypatch):
+def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
     """It says "running", and the launcher 0."""
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     RunFolder(runs.folder).running(10, 320, 1.0)
@@ -149,17 +149,17 @@ def test_a_run_that_was_cut_off_has_not_ended_well(runs, monkeypatch):
 @pytest.mark.parametrize(
     ("lives", "job", "again"), [(True, "8", 0), (False, "8", 1), (True, "7", 1)]
 )
-def test_a_second_job_on_a_run_does_not_come_back(lives, job, again, runs):
+def test_duplicate_job_is_not_requeued(lives, job, again, runs):
     """Its start failed, or the launcher hid that it was refused: it would train when the first job
     has ended, also where a person ended that."""
     pace = Pace(beat_s=0.1 if lives else 1000.0)
     claim = take(runs.here / "runs" / "run", print, pace=pace, environment={"SLURM_JOB_ID": job})
     runs.plan("kill")
-    code, said = runs.run_script()
+    code, output = runs.run_script()
     claim.release()
     assert code == 137
     assert runs.words("scontrol") == ["requeue", "7"] * again
-    assert ("another job trains runs/run, so this one ends for good" in said) == (not again)
+    assert ("another job is training runs/run" in output) == (not again)
 
 
 def test_after_a_stop_and_a_new_submit_one_job_is_in_the_queue(runs):
@@ -167,13 +167,13 @@ def test_after_a_stop_and_a_new_submit_one_job_is_in_the_queue(runs):
     run = runs.here / "runs" / "run"
     claim = take(run, print, pace=Pace(beat_s=0.1), environment={"SLURM_JOB_ID": "8"})
     runs.plan(75)
-    code, said = runs.run_script()
+    code, output = runs.run_script()
     claim.release()
     assert (code, runs.words("scontrol")) == (75, [])
-    assert "another job trains runs/run, so this one ends for good" in said
+    assert "another job is training runs/run" in output
 
 
-def test_failures_are_counted_only_while_nothing_is_saved(runs):
+def test_new_checkpoint_resets_the_failure_count(runs):
     runs.plan(*["kill"] * 6)
     codes = []
     for start in range(6):
@@ -190,8 +190,8 @@ def test_failures_are_counted_only_while_nothing_is_saved(runs):
     assert runs.words("scontrol") == ["requeue", "7"] * 5
 
 
-def test_jobs_of_one_name_count_their_own_failures(runs):
-    """As those of --out a/run and --out b/run, whose scripts lie in one folder."""
+def test_jobs_of_the_same_name_count_failures_separately(runs):
+    """For example --out a/run and --out b/run, whose scripts are in the same folder."""
     counts = [runs.here / f"runs/run.job/job-00{number}.failures" for number in (1, 2)]
     counts[1].write_text("2\n")
     runs.plan("kill")
@@ -216,26 +216,26 @@ printf '%s\\0' "$@" >"$FAKE/${0##*/}"
 
 
 @pytest.mark.parametrize("after_stop", ["requeue", "chain"])
-def test_a_busy_scheduler_is_asked_again(after_stop, runs):
+def test_requeue_is_retried_on_a_busy_scheduler(after_stop, runs):
     name = {"requeue": "scontrol", "chain": "sbatch"}[after_stop]
     runs.add(name, BUSY)
     runs.plan(75)
-    code, said = runs.run_script(replace(JOB, after_stop=after_stop))
-    assert (code, said.count("Unable to contact")) == (75, 2)
+    code, output = runs.run_script(replace(JOB, after_stop=after_stop))
+    assert (code, output.count("Unable to contact")) == (75, 2)
     assert runs.words(name)[-1] == {"requeue": "7", "chain": JOB.script}[after_stop]
-    assert "no continuation" not in said
+    assert "not requeued" not in output
 
 
 def test_a_scheduler_that_never_answers_is_reported(runs):
     (runs.folder / "scontrol-code").write_text("1")
     runs.plan(75)
-    code, said = runs.run_script()
+    code, output = runs.run_script()
     assert code == 75
     assert runs.words("scontrol") == ["requeue", "7"] * 30
-    assert "no continuation, scontrol failed: submit the script again to go on" in said
+    assert "not requeued, scontrol failed: submit the script again to resume" in output
 
 
-def test_a_job_that_is_told_to_end_asks_no_more(runs):
+def test_sigterm_ends_the_requeue_retries(runs):
     (runs.folder / "scontrol-code").write_text("1")
     runs.plan(75)
     process = runs.start(quick(render(JOB, SLURM)), runs.here)
@@ -244,7 +244,7 @@ def test_a_job_that_is_told_to_end_asks_no_more(runs):
         assert time.monotonic() < end, "the scheduler was not asked"
         time.sleep(0.01)
     process.send_signal(signal.SIGTERM)
-    said, _ = process.communicate(timeout=30)
+    output, _ = process.communicate(timeout=30)
     assert process.returncode == 75
-    assert "no continuation" in said
+    assert "not requeued" in output
     assert len(runs.words("scontrol")) < 2 * 30

@@ -50,19 +50,19 @@ def pbs(tmp_path: Path, fakes: Fakes, monkeypatch: pytest.MonkeyPatch) -> Pbs:
 def submit(pbs, monkeypatch, capsys):
     """Run `hpctrain submit CONFIG --scheduler pbs ...`: exit code and stderr."""
 
-    def run(*words: str) -> tuple[int, str]:
-        words = ("submit", CONFIG, "--scheduler", "pbs", *words)
-        monkeypatch.setattr(sys, "argv", ["hpctrain", *words])
+    def run(*argv: str) -> tuple[int, str]:
+        argv = ("submit", CONFIG, "--scheduler", "pbs", *argv)
+        monkeypatch.setattr(sys, "argv", ["hpctrain", *argv])
         monkeypatch.setattr("hpctrain.cli.main._voices", (sys.stdout, sys.stderr))
-        code = run_command_line(list(words))
+        code = run_command_line(list(argv))
         return code, capsys.readouterr().err
 
     return run
 
 
-def command(*words: str, text: str = "") -> tuple[int, str]:
+def command(*argv: str, text: str = "") -> tuple[int, str]:
     """Exit code and all output of one of the server's commands."""
-    done = subprocess.run(words, input=text, capture_output=True, text=True, check=False)
+    done = subprocess.run(argv, input=text, capture_output=True, text=True, check=False)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -83,8 +83,8 @@ def test_a_run_is_continued_job_by_job_until_it_is_complete(pbs, fakes, submit):
     followed = [fakes.environment(start).get("HPCTRAIN_SUCCEEDS") for start in (1, 2, 3)]
     assert followed == [None, "0.pbslab", "1.pbslab"]
     assert (fakes.folder / "hosts").read_text() == "n1 slots=2\nn2 slots=2\n"
-    kept = "runs/digits.job/config-001.toml"
-    assert fakes.arguments(3)[:4] == ["train", kept, "--out=runs/digits", "--resume=auto"]
+    stored = "runs/digits.job/config-001.toml"
+    assert fakes.arguments(3)[:4] == ["train", stored, "--out=runs/digits", "--resume=auto"]
     assert 3590 <= int(fakes.arguments(3)[4].removeprefix("--walltime=")) <= 3600
     assert fakes.environment()["OMP_NUM_THREADS"] == "2"
     assert Path("runs/digits").is_dir(), "not in $HOME, where PBS starts a job"
@@ -108,16 +108,16 @@ def test_a_launcher_that_crashes_at_the_end_does_not_break_the_chain(
     assert statuses(pbs) == [75, 75, 75, 75, 0]
 
 
-def test_attempts_have_an_end(pbs, fakes, submit):
+def test_chain_ends_at_max_attempts(pbs, fakes, submit):
     fakes.plan(75, 75, 75)
     submit("--max-attempts", "2")
     pbs.drain()
     assert statuses(pbs) == [75, 75]
-    assert "2 attempts are over" in Path("runs/digits.job/1.pbslab.OU").read_text()
+    assert "all 2 attempts used" in Path("runs/digits.job/1.pbslab.OU").read_text()
 
 
 @pytest.mark.parametrize("step", ["stop:75", "78", "fresh:1"])
-def test_no_continuation_where_none_is_wanted(step, pbs, fakes, submit):
+def test_no_follow_up_job_after_a_manual_stop_or_permanent_error(step, pbs, fakes, submit):
     fakes.plan(step)
     submit()
     pbs.drain()
@@ -205,7 +205,7 @@ def test_a_job_that_cannot_run_for_now_waits(pbs, submit):
     assert [job["state"] for job in pbs.jobs()] == ["Q"]
 
 
-def test_what_qsub_says_is_passed_on(pbs, submit):
+def test_qsub_errors_are_passed_on(pbs, submit):
     code, err = submit("--directive=-l nonsense=1")
     assert code == 69
     assert "qsub ended with 187: qsub: Unknown resource: nonsense" in err
@@ -243,8 +243,8 @@ def test_the_environment_of_a_job(pbs):
     finally:
         del os.environ["SEEN"]
     pbs.drain()
-    home, here = pbs.settings["home"], os.getcwd()
-    assert Path("out").read_text() == f"{home}\nn1\nn1\nn2\nn2\n{here} 2 none\n"
+    home, cwd = pbs.settings["home"], os.getcwd()
+    assert Path("out").read_text() == f"{home}\nn1\nn1\nn2\nn2\n{cwd} 2 none\n"
 
 
 def test_dependencies_after_75_and_after_0(pbs):
@@ -294,8 +294,8 @@ def test_a_walltime_ends_a_job_and_a_user_cannot_rerun_one(pbs):
     ],
 )
 def test_directives_a_server_refuses(line, code, pbs):
-    found, said = command("qsub", text=f"#!/bin/bash\n#PBS {line}\ntrue\n")
-    assert (found, said.startswith("qsub:")) == (code, True)
+    exit_code, output = command("qsub", text=f"#!/bin/bash\n#PBS {line}\ntrue\n")
+    assert (exit_code, output.startswith("qsub:")) == (code, True)
     assert pbs.jobs() == []
 
 

@@ -1,4 +1,4 @@
-"""No text that a person gives runs anything in a job script; each arrives as one word."""
+"""Shell quoting in job scripts: user input arrives as one argument and is never executed."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ def test_any_text_arrives_as_it_is_and_runs_nothing(
     )
     script = render(job, SITES[site])
     fakes.plan("fresh:0")
-    code, said = fakes.run(
+    code, output = fakes.run(
         script, folder / "work", SLURM_ARRAY_JOB_ID=1, SLURM_ARRAY_TASK_ID=1, PBS_ARRAY_INDEX=1,
         PBS_JOBID="1[1].server", PBS_NODEFILE=folder / "nodes", PBS_O_WORKDIR=folder / "work",
     )  # fmt: skip
-    assert code == 0, said
+    assert code == 0, output
     seed, end = (["--set=seed=5"], "-seed-5") if array else ([], "")
     dot = "./" if job.config[:1] in ("-", ":") else ""
     dots = "./" if job.out[:1] in ("-", ":") else ""
@@ -86,14 +86,14 @@ def test_any_text_arrives_as_it_is_and_runs_nothing(
     assert fakes.environment()["GIVEN"] == value
     if image:
         dot = "./" if image[:1] in ("-", ":") else ""
-        words = fakes.words("launcher")
-        assert words[words.index("hpctrain", words.index("exec")) - 1] == dot + image
+        argv = fakes.words("launcher")
+        assert argv[argv.index("hpctrain", argv.index("exec")) - 1] == dot + image
     assert [path.name for path in (folder / "work").rglob("*")] == ["runs", "run.job"]
     assert directives(script) == directives(render(plain(job), SITES[site]))
 
 
 def plain(job: Job) -> Job:
-    """The same job with harmless texts: its directives must be the same."""
+    """Return the job with harmless strings instead; its directives must stay the same."""
     return replace(
         job,
         out="o",
@@ -106,7 +106,7 @@ def plain(job: Job) -> Job:
 
 
 def directives(script: str) -> list[str]:
-    """What the scheduler reads: the lines before the first command."""
+    """Return the lines before the script's first command, which the scheduler reads."""
     head = script[: script.index("\n\n")].splitlines()
     assert all(line.startswith("#") for line in head)
     return [line for line in head if line.startswith(("#SBATCH", "#PBS"))]

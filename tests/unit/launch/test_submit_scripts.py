@@ -40,10 +40,10 @@ CHAIN = replace(JOB, after_stop="chain")
 @pytest.fixture
 def fakes(tmp_path: Path) -> Fakes:
     (tmp_path / "runs" / "run.job").mkdir(parents=True)
-    made = Fakes(tmp_path / "fakes")
-    made.add("scontrol")
-    made.add("sbatch")
-    return made
+    stubs = Fakes(tmp_path / "fakes")
+    stubs.add("scontrol")
+    stubs.add("sbatch")
+    return stubs
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -70,8 +70,8 @@ def test_the_examples_are_good_bash(name):
 
 def test_a_complete_run_ends_the_chain(fakes, tmp_path):
     fakes.plan(0)
-    code, said = fakes.run(render(JOB, SLURM), tmp_path)
-    assert code == 0, said
+    code, output = fakes.run(render(JOB, SLURM), tmp_path)
+    assert code == 0, output
     assert fakes.words("scontrol") == fakes.words("sbatch") == []
     assert fakes.arguments() == [
         "train", "my.toml", "--out=runs/run", "--resume=auto", f"--walltime={limit(fakes)}",
@@ -80,19 +80,19 @@ def test_a_complete_run_ends_the_chain(fakes, tmp_path):
         "--mpi=pmix", "--ntasks=4", "--ntasks-per-node=2", "--cpus-per-task=3",
         "--kill-on-bad-exit=0", "--wait=30",
     ]  # fmt: skip
-    found = fakes.environment()
-    assert found["OMP_NUM_THREADS"] == "3"
-    assert found["HPCTRAIN_CACHES"] == str(fakes.folder)
-    assert found["SLURM_CPUS_PER_TASK"] == "3"
-    assert found["SLURM_EXPORT_ENV"] == "ALL", "srun inherits --export=NONE of sbatch by it"
-    assert "SRUN_CPUS_PER_TASK" not in found
+    actual = fakes.environment()
+    assert actual["OMP_NUM_THREADS"] == "3"
+    assert actual["HPCTRAIN_CACHES"] == str(fakes.folder)
+    assert actual["SLURM_CPUS_PER_TASK"] == "3"
+    assert actual["SLURM_EXPORT_ENV"] == "ALL", "srun inherits --export=NONE of sbatch by it"
+    assert "SRUN_CPUS_PER_TASK" not in actual
 
 
 def limit(fakes: Fakes) -> str:
     """The deadline given to hpctrain: the time limit, less the seconds since the script began."""
-    given = fakes.arguments()[-1].removeprefix("--walltime=")
-    assert 3590 <= int(given) <= 3600
-    return given
+    value = fakes.arguments()[-1].removeprefix("--walltime=")
+    assert 3590 <= int(value) <= 3600
+    return value
 
 
 def test_seconds_of_another_shell_do_not_count(fakes, tmp_path):
@@ -101,7 +101,7 @@ def test_seconds_of_another_shell_do_not_count(fakes, tmp_path):
     assert limit(fakes)
 
 
-def test_a_job_that_was_given_more_time_goes_on_without_a_lost_node(fakes, tmp_path):
+def test_extended_job_restarts_after_its_original_time_limit(fakes, tmp_path):
     """Its own limit has passed; where SLURM says nothing of the new one, it still signals."""
     for name in ("squeue", "scancel"):
         fakes.add(name)
@@ -112,7 +112,7 @@ def test_a_job_that_was_given_more_time_goes_on_without_a_lost_node(fakes, tmp_p
     assert fakes.arguments()[-1] == "--resume=auto"
 
 
-def test_slurm_s_own_end_time_is_left_to_hpctrain(fakes, tmp_path):
+def test_no_walltime_is_passed_if_slurm_sets_the_end_time(fakes, tmp_path):
     fakes.plan(0)
     fakes.run(render(JOB, SLURM), tmp_path, SLURM_JOB_END_TIME="1999999999")
     assert fakes.arguments()[-1] == "--resume=auto"
@@ -120,21 +120,25 @@ def test_slurm_s_own_end_time_is_left_to_hpctrain(fakes, tmp_path):
 
 def test_after_75_the_job_is_requeued(fakes, tmp_path):
     fakes.plan(75)
-    code, said = fakes.run(render(JOB, SLURM), tmp_path)
+    code, output = fakes.run(render(JOB, SLURM), tmp_path)
     assert code == 75
     assert fakes.words("scontrol") == ["requeue", "7"]
-    assert "attempt 1 ended with 75" in said
+    assert "attempt 1 ended with 75" in output
 
 
 def test_attempts_are_counted_over_requeues_and_chained_jobs(fakes, tmp_path):
     fakes.plan(75, 75)
-    code, said = fakes.run(render(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=2)
+    code, output = fakes.run(
+        render(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=2
+    )
     assert (code, fakes.words("scontrol")) == (75, ["requeue", "7"])
-    assert "attempt 4" in said
+    assert "attempt 4" in output
     assert "HPCTRAIN_ATTEMPT" not in fakes.environment(), "nor in what the job submits itself"
-    code, said = fakes.run(render(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=3)
+    code, output = fakes.run(
+        render(JOB, SLURM), tmp_path, SLURM_RESTART_COUNT=2, HPCTRAIN_ATTEMPT=3
+    )
     assert (code, fakes.words("scontrol")) == (75, ["requeue", "7"]), "not a second time"
-    assert "5 attempts are over" in said
+    assert "all 5 attempts used" in output
 
 
 def test_after_75_a_chain_submits_the_next_job(fakes, tmp_path):
@@ -173,17 +177,19 @@ def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp
     script = render(replace(JOB, nodes=2, spare=1), SLURM)
     assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
     fakes.plan("kill", 75)
-    code, said = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-2,10]", SLURM_RESTART_COUNT=1)
-    assert (code, fakes.starts) == (75, 2), said
-    assert "attempt 2 ended with 137" in said
-    assert "of n1 n2 n10 these answer: n1 n2 n10" in said
-    assert "attempt 3 ended with 75" in said
+    code, output = fakes.run(
+        script, tmp_path, SLURM_JOB_NODELIST="n[1-2,10]", SLURM_RESTART_COUNT=1
+    )
+    assert (code, fakes.starts) == (75, 2), output
+    assert "attempt 2 ended with 137" in output
+    assert "nodes: n1 n2 n10; responding: n1 n2 n10" in output
+    assert "attempt 3 ended with 75" in output
     assert fakes.words("scontrol")[-2:] == ["requeue", "7"]
-    words = fakes.words("launcher")
-    assert "--ntasks=4" in words
-    assert words[words.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n2"]
-    seen = fakes.environment(2)
-    assert not {"HPCTRAIN_ATTEMPT", "HPCTRAIN_WELL", "HPCTRAIN_SPENT_S"} & set(seen)
+    argv = fakes.words("launcher")
+    assert "--ntasks=4" in argv
+    assert argv[argv.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n2"]
+    environment = fakes.environment(2)
+    assert not {"HPCTRAIN_ATTEMPT", "HPCTRAIN_WELL", "HPCTRAIN_SPENT_S"} & set(environment)
 
 
 OF_AN_ARRAY = """#!/bin/bash
@@ -194,7 +200,7 @@ done
 """
 
 
-def test_a_task_that_has_the_id_of_its_array_asks_for_itself_alone(fakes, tmp_path):
+def test_task_with_the_array_id_queries_only_itself(fakes, tmp_path):
     fakes.add("squeue", OF_AN_ARRAY)
     fakes.add("scancel")
     (fakes.folder / "scontrol-says").write_text("n1\nn2\n")
@@ -204,9 +210,9 @@ def test_a_task_that_has_the_id_of_its_array_asks_for_itself_alone(fakes, tmp_pa
     process = fakes.start(script, tmp_path, SLURM_JOB_NODELIST="n[1-2]", **ids)
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGTERM)
-    said, _ = process.communicate(timeout=30)
-    assert fakes.words("scancel") == ["--signal=KILL", "5_2.0"], said
-    assert fakes.words("scontrol")[-2:] == ["requeue", "5_2"], said
+    output, _ = process.communicate(timeout=30)
+    assert fakes.words("scancel") == ["--signal=KILL", "5_2.0"], output
+    assert fakes.words("scontrol")[-2:] == ["requeue", "5_2"], output
 
 
 def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes, tmp_path):
@@ -233,23 +239,23 @@ def test_another_node_has_the_job_requeued_when_that_of_its_script_is_lost(fakes
     assert {"--mem=0", "--gres=none"} <= set(guard.split())
 
 
-def test_without_a_spare_node_it_goes_on_with_fewer_if_it_may(fakes, tmp_path):
+def test_min_nodes_allows_a_restart_on_fewer_nodes(fakes, tmp_path):
     for name in ("squeue", "scancel"):
         fakes.add(name)
     (fakes.folder / "scontrol-says").write_text("n1\nn2\nn3\n")
     dead = '#!/bin/bash\ncase "$*" in *"--nodelist=n2 true") exit 1 ;; esac\n'
     fakes.add("srun", LAUNCHER.replace("#!/bin/bash\n", dead))
-    script = render(replace(JOB, nodes=3, at_least=2), SLURM)
+    script = render(replace(JOB, nodes=3, min_nodes=2), SLURM)
     assert "#SBATCH --nodes=3\n#SBATCH --no-kill\n" in script
     fakes.plan("kill", 75)
-    code, said = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-3]")
-    assert (code, fakes.starts) == (75, 2), said
-    assert "of n1 n2 n3 these answer: n1 n3" in said
-    words = fakes.words("launcher")
-    assert "--ntasks=4" in words
-    assert words[words.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n3"]
+    code, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n[1-3]")
+    assert (code, fakes.starts) == (75, 2), output
+    assert "nodes: n1 n2 n3; responding: n1 n3" in output
+    argv = fakes.words("launcher")
+    assert "--ntasks=4" in argv
+    assert argv[argv.index("--overlap") :][:3] == ["--overlap", "--nodes=2", "--nodelist=n1,n3"]
     with pytest.raises(UsageError, match="must be at most --nodes 3"):
-        replace(JOB, nodes=3, at_least=4)
+        replace(JOB, nodes=3, min_nodes=4)
 
 
 def test_what_only_slurm_has_is_refused_elsewhere():
@@ -257,7 +263,7 @@ def test_what_only_slurm_has_is_refused_elsewhere():
         (Site(scheduler="slurm", launcher="mpirun"), {"spare": 1}),
         (SLURM, {"spare": 1, "after_stop": "exit"}),
         (Site(scheduler="pbs"), {"spare": 1}),
-        (Site(scheduler="pbs"), {"nodes": 3, "at_least": 2}),
+        (Site(scheduler="pbs"), {"nodes": 3, "min_nodes": 2}),
         (Site(scheduler="pbs"), {"qos": "high"}),
         (Site(scheduler="pbs"), {"constraint": "a100"}),
         (Site(scheduler="pbs"), {"memory": "0"}),
@@ -267,19 +273,19 @@ def test_what_only_slurm_has_is_refused_elsewhere():
 
 
 def test_memory_is_written_as_each_scheduler_reads_it():
-    for given, slurm, pbs in (
+    for value, slurm, pbs in (
         ("64G", "64G", "64gb"),
         ("500M", "500M", "500mb"),
         ("64gb", "64G", "64gb"),
         (" 1 TiB", "1T", "1tb"),
     ):
-        job = replace(CHAIN, memory=parse_memory(given), exclusive=True)
+        job = replace(CHAIN, memory=parse_memory(value), exclusive=True)
         assert f"#SBATCH --mem={slurm}\n#SBATCH --exclusive\n" in render(job, SLURM)
         script = render(job, Site(scheduler="pbs"))
         assert f":mem={pbs}\n#PBS -l place=scatter:excl\n" in script
 
 
-def test_a_gpu_can_be_asked_for_by_its_kind():
+def test_gpu_type_can_be_requested():
     kind, count = parse_gpus("a100:4")
     job = replace(CHAIN, gpu_kind=kind, gpus_per_node=count)
     assert "#SBATCH --gpus-per-node=a100:4\n" in render(job, SLURM)
@@ -308,11 +314,11 @@ def test_max_failures_0_and_a_launch_that_never_trained_end_the_job(fakes, tmp_p
     assert fakes.words("scontrol") == []
 
 
-def test_a_stop_by_hand_is_for_good(fakes, tmp_path):
+def test_manual_stop_is_not_requeued(fakes, tmp_path):
     fakes.plan("stop:75", 75)
-    code, said = fakes.run(render(JOB, SLURM), tmp_path)
+    code, output = fakes.run(render(JOB, SLURM), tmp_path)
     assert (code, fakes.words("scontrol")) == (75, [])
-    assert "ended by hpctrain stop" in said
+    assert "ended by hpctrain stop" in output
     fakes.run(render(JOB, SLURM), tmp_path)
     assert fakes.words("scontrol") == ["requeue", "7"], "the next start removes the old request"
 
@@ -337,8 +343,8 @@ def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
     while process.poll() is None:  # also while it saves, and while it ends
         process.send_signal(signal.SIGUSR1)
         time.sleep(0.03)
-    said, _ = process.communicate(timeout=30)
-    assert process.returncode == 75, said
+    output, _ = process.communicate(timeout=30)
+    assert process.returncode == 75, output
     assert fakes.words("scontrol") == ["requeue", "7"]
 
 
@@ -346,7 +352,7 @@ def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
     ("launcher", "mpi", "container"),
     [("srun", "openmpi", "x.sif"), ("mpirun", "openmpi", "x.sif"), ("mpirun", "mpich", "")],
 )
-def test_where_usr1_would_kill_the_run_the_batch_shell_asks_by_file(
+def test_stop_file_replaces_usr1_where_the_signal_would_kill_the_run(
     launcher, mpi, container, fakes, tmp_path
 ):
     """Apptainer's processes before the ranks, and Intel MPI's mpirun, do not survive the signal."""
@@ -357,16 +363,16 @@ def test_where_usr1_would_kill_the_run_the_batch_shell_asks_by_file(
     process = fakes.start(script, tmp_path)
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGUSR1)
-    said, _ = process.communicate(timeout=30)
-    assert process.returncode == 75, said
+    output, _ = process.communicate(timeout=30)
+    assert process.returncode == 75, output
     assert fakes.words("scontrol") == ["requeue", "7"]
 
 
-def test_hpctrain_stop_ends_a_container_for_good(fakes, tmp_path):
+def test_manual_stop_of_a_container_job_is_not_requeued(fakes, tmp_path):
     fakes.plan("stop:75")
-    code, said = fakes.run(render(replace(JOB, container="x.sif"), SLURM), tmp_path)
+    code, output = fakes.run(render(replace(JOB, container="x.sif"), SLURM), tmp_path)
     assert (code, fakes.words("scontrol")) == (75, [])
-    assert "ended by hpctrain stop" in said
+    assert "ended by hpctrain stop" in output
 
 
 def test_scancel_saves_and_does_not_requeue(fakes, tmp_path):
@@ -374,13 +380,13 @@ def test_scancel_saves_and_does_not_requeue(fakes, tmp_path):
     process = fakes.start(render(JOB, SLURM), tmp_path)
     wait_until(fakes.folder / "training")
     process.send_signal(signal.SIGTERM)
-    said, _ = process.communicate(timeout=30)
+    output, _ = process.communicate(timeout=30)
     assert (process.returncode, fakes.words("scontrol")) == (75, [])
-    assert "told to end" in said
+    assert "received SIGTERM" in output
 
 
 @pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
-def test_a_run_that_the_time_limit_ends_goes_on(scheduler, fakes, tmp_path):
+def test_job_is_requeued_after_sigterm_at_the_time_limit(scheduler, fakes, tmp_path):
     """SIGTERM says both: the time is over, and somebody ended the job."""
     fakes.plan("wait")
     (fakes.folder / "squeue-says").write_text("TimeLimit\n")
@@ -395,24 +401,24 @@ def test_a_run_that_the_time_limit_ends_goes_on(scheduler, fakes, tmp_path):
     process.send_signal(signal.SIGTERM)
     if scheduler == "pbs":  # which tells every process of the job
         os.kill(int((fakes.folder / "pid").read_text()), signal.SIGUSR1)
-    said, _ = process.communicate(timeout=30)
-    assert process.returncode == 75, said
-    asked = fakes.words("scontrol") or fakes.words("qsub")
-    assert asked[:2] in (["requeue", "7"], ["-W", "depend=afternotok:7"]), said
+    output, _ = process.communicate(timeout=30)
+    assert process.returncode == 75, output
+    requeue_argv = fakes.words("scontrol") or fakes.words("qsub")
+    assert requeue_argv[:2] in (["requeue", "7"], ["-W", "depend=afternotok:7"]), output
 
 
 def wait_until(path: Path) -> None:
     until(path.exists, path.name)
 
 
-def until(reached: Callable[[], bool], what: str) -> None:
+def until(reached: Callable[[], bool], description: str) -> None:
     end = time.monotonic() + 20
     while not reached():
-        assert time.monotonic() < end, f"{what} did not come"
+        assert time.monotonic() < end, f"{description} did not come"
         time.sleep(0.01)
 
 
-def test_cores_of_the_job_in_which_it_was_submitted_bind_nobody(fakes, tmp_path):
+def test_cpu_binding_of_a_parent_job_is_not_inherited(fakes, tmp_path):
     fakes.plan(0)
     old = {"SLURM_CPU_BIND": "quiet,mask_cpu:0x1", "SLURM_CPU_BIND_LIST": "0x1"}
     fakes.run(render(JOB, SLURM), tmp_path, **old)
@@ -447,8 +453,8 @@ def test_activation_may_use_unset_variables_and_what_is_missing_is_named(fakes, 
     assert fakes.run(render(JOB, site), tmp_path)[0] == 0
     assert fakes.environment()["SEEN"] == "set-up"
     job = replace(JOB, program=Program(("no-such-program",)))
-    code, said = fakes.run(render(job, site), tmp_path)
-    assert (code, said) == (69, "job 7: no no-such-program on PATH after the set-up\n")
+    code, output = fakes.run(render(job, site), tmp_path)
+    assert (code, output) == (69, "job 7: no no-such-program on PATH after the setup\n")
 
 
 def test_mpirun_places_ranks_and_takes_the_environment_along(fakes, tmp_path):
@@ -458,17 +464,17 @@ def test_mpirun_places_ranks_and_takes_the_environment_along(fakes, tmp_path):
     script = render(JOB, site)
     assert '"$(command -v mpirun)"' in script, "else Open MPI's ssh does not find its daemon"
     fakes.run(script, tmp_path, HPCTRAIN_DATA="/data")
-    words = fakes.words("launcher")
-    assert words[:6] == ["-n", "4", "--map-by", "ppr:2:node", "--bind-to", "none"]
-    forwarded = {name for flag, name in zip(words, words[1:], strict=False) if flag == "-x"}
+    argv = fakes.words("launcher")
+    assert argv[:6] == ["-n", "4", "--map-by", "ppr:2:node", "--bind-to", "none"]
+    forwarded = {name for flag, name in zip(argv, argv[1:], strict=False) if flag == "-x"}
     ours = {"PATH", "FABRIC", "HPCTRAIN_DATA", "OMP_NUM_THREADS", "SLURM_JOB_ID"}
     assert ours | {"UCX_TLS"} <= forwarded
     assert "TMPDIR" not in forwarded
     assert "LD_LIBRARY_PATH" not in forwarded, "mpirun warns of variables that are not set"
-    found = fakes.environment()
-    assert found["FABRIC"] == "a b"
-    assert found["OMPI_MCA_plm_rsh_agent"] == found["PRTE_MCA_plm_ssh_agent"]
-    assert found["PRTE_MCA_plm_ssh_agent"] == "env --block-signal=TERM ssh"
+    actual = fakes.environment()
+    assert actual["FABRIC"] == "a b"
+    assert actual["OMPI_MCA_plm_rsh_agent"] == actual["PRTE_MCA_plm_ssh_agent"]
+    assert actual["PRTE_MCA_plm_ssh_agent"] == "env --block-signal=TERM ssh"
 
 
 PRTED = """#!/bin/bash
@@ -481,30 +487,30 @@ def left(fakes: Fakes, work: Path) -> list[Path]:
     return [*fakes.folder.glob("mpi-own.*"), *work.glob("runs/run.job/daemon.*")]
 
 
-def test_files_of_mpirun_and_its_daemons_lie_in_folders_made_for_this_start(fakes, tmp_path):
+def test_mpirun_and_its_daemons_get_private_session_directories(fakes, tmp_path):
     fakes.add("prted", PRTED)
     fakes.plan("wait")
     process = fakes.start(render(JOB, Site(scheduler="slurm")), tmp_path)
     wait_until(fakes.folder / "training")
-    found = fakes.environment()
-    first = Path(found["PRTE_MCA_prte_tmpdir_base"])
-    assert found["OMPI_MCA_orte_tmpdir_base"] == str(first)
+    actual = fakes.environment()
+    first = Path(actual["PRTE_MCA_prte_tmpdir_base"])
+    assert actual["OMPI_MCA_orte_tmpdir_base"] == str(first)
     assert (first.parent, first.stat().st_mode & 0o777) == (fakes.folder, 0o700)
     assert len(f"{first}") - len(f"{fakes.folder}") < 20, "sockets may lie below it"
 
     # srun hands quotation marks on, ssh does not.
-    told = ["--prtemca", "prte_tmpdir_base", f'"{first}"', "--prtemca", "ess", "slurm"]
-    words = [*found["PRTE_MCA_prte_launch_agent"].split(), *told]
-    daemon = subprocess.run(words, env=found, capture_output=True, text=True, check=False)
-    *heard, own, mode = daemon.stdout.split("\0")[:-1]
-    assert (daemon.returncode, heard, mode) == (3, [*told[:2], own, *told[3:]], "700")
-    assert Path(own).parent == fakes.folder, "the TMPDIR of that node"
-    assert own != str(first)
-    assert not Path(own).exists()
+    flags = ["--prtemca", "prte_tmpdir_base", f'"{first}"', "--prtemca", "ess", "slurm"]
+    argv = [*actual["PRTE_MCA_prte_launch_agent"].split(), *flags]
+    daemon = subprocess.run(argv, env=actual, capture_output=True, text=True, check=False)
+    *received, session_dir, mode = daemon.stdout.split("\0")[:-1]
+    assert (daemon.returncode, received, mode) == (3, [*flags[:2], session_dir, *flags[3:]], "700")
+    assert Path(session_dir).parent == fakes.folder, "the TMPDIR of that node"
+    assert session_dir != str(first)
+    assert not Path(session_dir).exists()
 
     process.send_signal(signal.SIGTERM)
-    said, _ = process.communicate(timeout=30)
-    assert (process.returncode, left(fakes, tmp_path)) == (75, []), said
+    output, _ = process.communicate(timeout=30)
+    assert (process.returncode, left(fakes, tmp_path)) == (75, []), output
 
 
 def test_nothing_of_mpirun_is_left_after_a_failure(fakes, tmp_path):
@@ -527,14 +533,14 @@ def test_a_site_that_chose_a_place_for_the_files_of_mpirun_keeps_it(by, fakes, t
     assert ours == {"PRTE_MCA_prte_launch_agent": "env --block-signal=TERM prted"}
 
 
-def test_variables_that_somebody_chose_stay(fakes, tmp_path):
+def test_user_variables_override_the_defaults(fakes, tmp_path):
     fakes.plan(0)
     site = SLURM.model_copy(update={"environment": {"PYTHONUNBUFFERED": "x"}})
     chosen = {"OMP_NUM_THREADS": "1", "TRITON_CACHE_DIR": "/scratch/triton"}
     fakes.run(render(replace(JOB, environment=chosen), site), tmp_path)
-    found = fakes.environment()
-    assert {name: found[name] for name in chosen} == chosen
-    assert found["PYTHONUNBUFFERED"] == "x"
+    actual = fakes.environment()
+    assert {name: actual[name] for name in chosen} == chosen
+    assert actual["PYTHONUNBUFFERED"] == "x"
 
 
 def test_a_site_may_place_the_ranks_itself(fakes, tmp_path):
@@ -555,18 +561,18 @@ def test_a_site_may_place_the_ranks_itself(fakes, tmp_path):
 
 @pytest.mark.parametrize("container", ["", "x.sif"])
 @pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
-def test_a_script_with_ddp_is_told_so(scheduler, container, fakes, tmp_path):
+def test_ddp_option_is_passed_to_hpctrain_run(scheduler, container, fakes, tmp_path):
     fakes.plan(0)
     (fakes.folder / "nodes").write_text("node1\n")
     pbs = {"PBS_O_WORKDIR": tmp_path, "PBS_NODEFILE": fakes.folder / "nodes", "PBS_JOBID": "7"}
     site = SLURM if scheduler == "slurm" else Site(scheduler="pbs", launcher="mpirun")
-    words = ("train.py", "--lr", "0.1")
-    job = replace(JOB, words=words, ddp=True, container=container, after_stop="chain")
-    code, said = fakes.run(render(job, site), tmp_path, **pbs)
-    assert code == 0, said
-    found = fakes.arguments()
-    assert found[:3] == ["run", "--ddp", "--out=runs/run"]
-    assert found[found.index("--") + 1 :] == [*words]
+    argv = ("train.py", "--lr", "0.1")
+    job = replace(JOB, words=argv, ddp=True, container=container, after_stop="chain")
+    code, output = fakes.run(render(job, site), tmp_path, **pbs)
+    assert code == 0, output
+    actual = fakes.arguments()
+    assert actual[:3] == ["run", "--ddp", "--out=runs/run"]
+    assert actual[actual.index("--") + 1 :] == [*argv]
 
 
 def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
@@ -575,10 +581,10 @@ def test_a_container_stands_between_launcher_and_hpctrain(fakes, tmp_path):
     job = replace(JOB, container="my image.sif", gpus_per_node=2, binds=("/scratch",))
     script = render(job, site)
     assert fakes.run(script, tmp_path)[0] == 0
-    words = fakes.words("launcher")
-    start = words.index("apptainer")
-    gpu = [word for word in words if word in ("--nv", "--rocm")]
-    assert words[start : words.index("hpctrain")] == [
+    argv = fakes.words("launcher")
+    start = argv.index("apptainer")
+    gpu = [word for word in argv if word in ("--nv", "--rocm")]
+    assert argv[start : argv.index("hpctrain")] == [
         "apptainer", "exec", "--sharens", *gpu, "--bind", "/data:/data:ro", "--bind", "/scratch",
         "--no-home", "my image.sif",
     ]  # fmt: skip
@@ -611,7 +617,7 @@ exec "$@"
 
 
 @pytest.mark.parametrize(
-    ("mode", "setting", "room", "unpacked"),
+    ("mode", "setting", "unpack_works", "unpacked"),
     [
         ("REQUEUE", None, True, True),
         ("OFF", None, True, False),
@@ -622,14 +628,14 @@ exec "$@"
     ],
 )
 def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
-    mode, setting, room, unpacked, fakes, tmp_path
+    mode, setting, unpack_works, unpacked, fakes, tmp_path
 ):
     fakes.plan(0)
     fakes.add("apptainer", APPTAINER)
     fakes.add("srun", SRUN)
     fakes.add("sinfo", f"#!/bin/bash\necho {mode}")
     (tmp_path / "my image.sif").touch()
-    if not room:
+    if not unpack_works:
         (fakes.folder / "disk-full").touch()
     left_by_a_killed_job = fakes.folder / "hpctrain-image.old"
     left_by_a_killed_job.mkdir()
@@ -639,8 +645,8 @@ def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
     assert (code, fakes.starts) == (0, 1), log
     used = Path((fakes.folder / "image").read_text().strip())
     assert used.name == ("image" if unpacked else "my image.sif")
-    assert ("a preemption will not save first" in log) == (not room or not mode)
-    tried = unpacked or not room
+    assert ("no checkpoint on preemption" in log) == (not unpack_works or not mode)
+    tried = unpacked or not unpack_works
     assert ("--sharens" in (fakes.folder / "apptainer-calls").read_text()) == (not tried)
     assert list(fakes.folder.glob("hpctrain-image.*")) == ([] if tried else [left_by_a_killed_job])
 
@@ -664,7 +670,7 @@ def test_mpirun_runs_with_sigterm_blocked(old_env, fakes, tmp_path):
         fakes.add("env", '#!/bin/bash\n[[ $1 != --block* ]] && exec /usr/bin/env "$@"')
     _, log = fakes.run(render(JOB, Site(scheduler="slurm", agent="ssh")), tmp_path)
     assert "{<Signals.SIGTERM: 15>}" in log
-    assert ("over ssh, a preemption will not save first" in log) == old_env
+    assert ("over ssh, no checkpoint on preemption" in log) == old_env
 
 
 @pytest.mark.parametrize(("time", "requeued"), [("2026-01-02T03:04:05", True), ("N/A", False)])

@@ -1,4 +1,4 @@
-"""Grids of settings: their runs, as an array of jobs and in turns."""
+"""Grid search: expanding a grid, and running it as a job array or with `hpctrain sweep`."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ JOB = Job("a", "runs/a", "runs/a.job", "runs/a.job/job.sh", 3600, "requeue")
 
 
 def test_every_combination_has_a_name_and_its_settings():
-    found = expand(["lr.base=0.05,0.1", "model.widths=[16,32],[64]"], [7])
-    assert [variant.name for variant in found] == [
+    result = expand(["lr.base=0.05,0.1", "model.widths=[16,32],[64]"], [7])
+    assert [variant.name for variant in result] == [
         f"base-{lr}-widths-{widths}-seed-7" for lr in ("0.05", "0.1") for widths in ("16_32", "64")
     ]
-    assert found[0].settings == ("lr.base=0.05", "model.widths=[16,32]", "seed=7")
+    assert result[0].settings == ("lr.base=0.05", "model.widths=[16,32]", "seed=7")
     assert expand([], [1, 2])[1].name == "seed-2"
     clash = expand(["sync.every=1", "regulariser.every=2"])
     assert clash[0].name == "sync.every-1-regulariser.every-2"
@@ -44,7 +44,7 @@ def test_every_combination_has_a_name_and_its_settings():
         ([f"{key}=" + ",".join(map(str, range(40))) for key in "ab"], "1,600 runs"),
     ],
 )
-def test_what_is_no_grid(grid, wrong):
+def test_invalid_grid_is_refused(grid, wrong):
     with pytest.raises(UsageError, match=wrong):
         expand(grid)
 
@@ -56,11 +56,11 @@ def test_each_task_of_an_array_has_its_settings(tmp_path):
     script = render(job, Site(scheduler="slurm", launcher="srun"))
     assert "#SBATCH --array=0-3\n" in script
     fakes.plan(0)
-    code, said = fakes.run(script, tmp_path, SLURM_ARRAY_JOB_ID=7, SLURM_ARRAY_TASK_ID=2)
-    assert code == 0, said
-    words = fakes.arguments()
-    assert words[1:3] == ["--set=lr.base=0.2", "--set=name='it is'"]
-    assert "--out=runs/a-base-0.2-name-it_is" in words
+    code, output = fakes.run(script, tmp_path, SLURM_ARRAY_JOB_ID=7, SLURM_ARRAY_TASK_ID=2)
+    assert code == 0, output
+    argv = fakes.arguments()
+    assert argv[1:3] == ["--set=lr.base=0.2", "--set=name='it is'"]
+    assert "--out=runs/a-base-0.2-name-it_is" in argv
 
 
 FAKE = """
@@ -79,7 +79,7 @@ sys.exit(code)
 """
 
 
-def test_runs_in_turns_go_on_where_they_stopped(tmp_path):
+def test_sweep_resumes_where_it_stopped(tmp_path):
     (tmp_path / "fake.py").write_text(FAKE)
     plan = tmp_path / "plan"
     launcher = [sys.executable, str(tmp_path / "fake.py"), str(plan)]
@@ -100,7 +100,7 @@ def test_runs_in_turns_go_on_where_they_stopped(tmp_path):
     assert tried == ["a-seed-1", "a-seed-2", "a-seed-1", "a-seed-2", "a-seed-3"]
 
 
-def test_nobody_takes_the_names_of_mpirun_before_it(tmp_path):
+def test_sweep_gives_mpirun_a_private_session_directory(tmp_path):
     mpirun = tmp_path / "mpirun"
     mpirun.write_text(f'#!/bin/sh\nstat -c %a "$PRTE_MCA_prte_tmpdir_base" >>{tmp_path}/modes\n')
     mpirun.chmod(0o755)
@@ -115,7 +115,7 @@ def test_an_earlier_stop_does_not_hide_a_failure(tmp_path):
     (tmp_path / "fake.py").write_text(FAKE)
     plan = tmp_path / "plan"
     plan.write_text('{"a-seed-1": 75}')
-    found = []
+    result = []
     for launcher in (
         [sys.executable, str(tmp_path / "fake.py"), str(plan)],
         ["sh", "-c", "exit 65"],
@@ -123,12 +123,12 @@ def test_an_earlier_stop_does_not_hide_a_failure(tmp_path):
         variants = expand([], [1, 2])
         out = tmp_path / "a"
         code, _ = sweep(
-            tmp_path / "a.toml", variants, out, launcher=launcher, settings=[], say=found.append
+            tmp_path / "a.toml", variants, out, launcher=launcher, settings=[], say=result.append
         )
-        found.append(code)
-    assert found == [
+        result.append(code)
+    assert result == [
         f"1/2  {tmp_path}/a-seed-1",
-        "stopped; the same command goes on here",
+        "stopped; run the same command again to resume",
         EXIT_STOPPED,
         f"1/2  {tmp_path}/a-seed-1",
         f"{tmp_path}/a-seed-1 ended with 65",
@@ -138,19 +138,19 @@ def test_an_earlier_stop_does_not_hide_a_failure(tmp_path):
     ]
 
 
-def test_a_slip_in_the_last_value_is_found_first(tmp_path, monkeypatch):
+def test_invalid_last_value_is_reported_before_any_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a.toml").write_text(
         '[data]\nkind = "digits"\n[lr]\nbase = 0.1\n[model]\nkind = "mlp"\n[train]\nsteps = 3\n'
     )
     for command in (["sweep"], ["submit", "--scheduler=slurm", "--dry-run"]):
-        words = [*command, str(tmp_path / "a.toml"), "--grid", "lr.base=0.1,-1"]
-        done = CliRunner().invoke(app, words)
+        argv = [*command, str(tmp_path / "a.toml"), "--grid", "lr.base=0.1,-1"]
+        done = CliRunner().invoke(app, argv)
         assert done.exit_code != 0
         assert "lr.base" in str(done.exception)
     for launcher, wrong in (
         ("mpirun '-n", "No closing quotation"),
         ("nosuch", "cannot be started"),
     ):
-        words = ["sweep", str(tmp_path / "a.toml"), "--seeds=1,2", "--launch", launcher]
-        assert wrong in str(CliRunner().invoke(app, words).exception)
+        argv = ["sweep", str(tmp_path / "a.toml"), "--seeds=1,2", "--launch", launcher]
+        assert wrong in str(CliRunner().invoke(app, argv).exception)

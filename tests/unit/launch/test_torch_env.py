@@ -39,13 +39,13 @@ def start(tmp_path, monkeypatch):
 
 def test_all_ranks_agree_on_an_address_that_other_nodes_have_reached(start, tmp_path):
     started = [start(number) for number in (2, 1, 0)]
-    found = [rank.result(timeout=30) for rank in reversed(started)]
-    assert [one["RANK"] for one in found] == ["0", "1", "2"]
-    assert [one["LOCAL_RANK"] for one in found] == ["0", "1", "0"]
-    assert [one["LOCAL_WORLD_SIZE"] for one in found] == ["2", "2", "1"]
-    assert [one["GROUP_RANK"] for one in found] == ["0", "0", "1"]
-    assert {one["WORLD_SIZE"] for one in found} == {"3"}
-    assert [one["ROLE_RANK"] for one in found] == ["0", "1", "2"]
+    result = [rank.result(timeout=30) for rank in reversed(started)]
+    assert [env["RANK"] for env in result] == ["0", "1", "2"]
+    assert [env["LOCAL_RANK"] for env in result] == ["0", "1", "0"]
+    assert [env["LOCAL_WORLD_SIZE"] for env in result] == ["2", "2", "1"]
+    assert [env["GROUP_RANK"] for env in result] == ["0", "0", "1"]
+    assert {env["WORLD_SIZE"] for env in result} == {"3"}
+    assert [env["ROLE_RANK"] for env in result] == ["0", "1", "2"]
     shared = {
         "GROUP_WORLD_SIZE": "2",
         "ROLE_WORLD_SIZE": "3",
@@ -54,21 +54,21 @@ def test_all_ranks_agree_on_an_address_that_other_nodes_have_reached(start, tmp_
         "TORCHELASTIC_MAX_RESTARTS": "0",
         "TORCHELASTIC_USE_AGENT_STORE": "False",
     }
-    assert all(shared.items() <= one.items() for one in found)
-    assert {one["MASTER_ADDR"] for one in found} == {NODES[0]}
-    assert len({(one["MASTER_PORT"], one[RUN_ID]) for one in found}) == 1
-    assert torch_launcher(found[0]) == "hpctrain run --ddp"
+    assert all(shared.items() <= env.items() for env in result)
+    assert {env["MASTER_ADDR"] for env in result} == {NODES[0]}
+    assert len({(env["MASTER_PORT"], env[RUN_ID]) for env in result}) == 1
+    assert torch_launcher(result[0]) == "hpctrain run --ddp"
     assert not list((tmp_path / "runs").iterdir())
 
 
 def test_two_starts_at_a_time_do_not_mix(start):
-    """As those of two jobs that share a node."""
+    """For example, the launches of two jobs that share a node."""
     started = {(n, job): start(n, 2, job) for n in (1, 0) for job in ("job.1", "job.2")}
     ports = {key: rank.result(timeout=30)["MASTER_PORT"] for key, rank in started.items()}
     assert ports[0, "job.1"] == ports[1, "job.1"] != ports[0, "job.2"] == ports[1, "job.2"]
 
 
-def test_what_a_killed_start_has_left_holds_nobody_up(start, tmp_path):
+def test_stale_rendezvous_file_does_not_block(start, tmp_path):
     (tmp_path / "runs").mkdir()
     left = tmp_path / "runs" / torch_env._name_of("job.1")
     with socket.socket() as deaf:
@@ -97,7 +97,7 @@ def test_a_rank_that_does_not_start_is_named(start, monkeypatch, caplog):
     assert "of 3 ranks to start, among them rank 1" in caplog.text
 
 
-def test_where_rank_0_cannot_be_found_the_others_say_why(start, tmp_path, monkeypatch, caplog):
+def test_ranks_report_why_rank_0_is_unreachable(start, tmp_path, monkeypatch, caplog):
     for name, limit_s in (("SAYS_AFTER_S", 0.0), ("_START_S", 0.1), ("_REACH_S", 0.1)):
         monkeypatch.setattr(torch_env, name, limit_s)
     with pytest.raises(BackendError, match="it has not started"):
@@ -111,16 +111,16 @@ def test_where_rank_0_cannot_be_found_the_others_say_why(start, tmp_path, monkey
     assert "[rank 2 127.0.0.3] still looking for rank 0" in caplog.text
 
 
-def test_a_node_whose_name_leads_nowhere_is_found_by_its_address():
+def test_unresolvable_node_is_reached_by_its_address():
     with socket.create_server(("127.0.0.1", 0)) as server:
         place = {
             "host": "127.0.0.4",
             "hosts": ["127.0.0.4", "127.0.0.1"],
             "port": server.getsockname()[1],
         }
-        found = torch_env._reach(place, Rank(1, "node"))
-        assert isinstance(found, socket.socket)
-        found.close()
+        result = torch_env._reach(place, Rank(1, "node"))
+        assert isinstance(result, socket.socket)
+        result.close()
 
 
 def test_a_folder_that_cannot_be_written_is_named(start, tmp_path):
@@ -135,7 +135,7 @@ def test_a_launcher_that_hides_the_number_of_ranks_is_refused():
 
 
 @pytest.mark.parametrize(
-    ("seen", "expected"),
+    ("visible_gpus", "expected"),
     [
         (["", "", "", ""], "0123"),
         (["abcd", "abcd", "abcd", "abcd"], "0123"),
@@ -144,8 +144,8 @@ def test_a_launcher_that_hides_the_number_of_ranks_is_refused():
         (["ab", "ab", "ab", "ab"], "0123"),  # not enough: those that need one hear it from torch
     ],
 )
-def test_local_rank_is_the_index_of_the_gpu(seen, expected):
-    ranks = [Rank(number, "node", list(gpus)) for number, gpus in enumerate(seen)]
+def test_local_rank_is_the_index_of_the_gpu(visible_gpus, expected):
+    ranks = [Rank(number, "node", list(gpus)) for number, gpus in enumerate(visible_gpus)]
     assert "".join(place["LOCAL_RANK"] for place in places(ranks)) == expected
     assert {place["LOCAL_WORLD_SIZE"] for place in places(ranks)} == {"4"}
 
@@ -162,11 +162,11 @@ dist.destroy_process_group()
 """
 
 
-def test_a_script_without_a_word_of_hpctrain_starts_under_mpirun(tmp_path):
+def test_plain_ddp_script_starts_under_mpirun(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    mine = [sys.executable, "-m", "hpctrain", "run", "--ddp", "train.py", "--lr", "0.1"]
+    argv = [sys.executable, "-m", "hpctrain", "run", "--ddp", "train.py", "--lr", "0.1"]
     done = subprocess.run(
-        [ROOT / "tools/launch", "2", "--", *mine],
+        [ROOT / "tools/launch", "2", "--", *argv],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": str(ROOT), "MASTER_PORT": "1"},
         capture_output=True,

@@ -1,4 +1,4 @@
-"""`hpctrain watch` on runs that go on, wait and have ended."""
+"""`hpctrain watch`, `status` and `stop` on running, pending and finished runs."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
 
     def make(**keys):
-        told = {"state": "running", "step": 40, "samples": 400, "epoch": 1.0, "attempt": 1}
-        told |= {"exit_code": None, "pid": os.getpid(), "pid_start": None, "host": "elsewhere"}
-        status = Status(**told | {"job_id": None, "updated_s": time.time()} | keys)
+        fields = {"state": "running", "step": 40, "samples": 400, "epoch": 1.0, "attempt": 1}
+        fields |= {"exit_code": None, "pid": os.getpid(), "pid_start": None, "host": "elsewhere"}
+        status = Status(**fields | {"job_id": None, "updated_s": time.time()} | keys)
         (tmp_path / "status.json").write_text(status.to_json())
         lines = [{"kind": "step", "step": n, "loss": 4.0 / n} for n in range(1, 41)]
         lines.append({"kind": "note", "step": 40, "text": "batch: now 64"})
@@ -45,20 +45,20 @@ def run(tmp_path, monkeypatch):
     return make
 
 
-def scheduler(folder, name, says):
+def scheduler(folder, name, response):
     (folder / "bin").mkdir(exist_ok=True)
-    (folder / "bin" / name).write_text(f"#!/bin/sh\n{says}\n")
+    (folder / "bin" / name).write_text(f"#!/bin/sh\n{response}\n")
     (folder / "bin" / name).chmod(0o755)
 
 
-def test_a_run_that_goes_on(run):
+def test_running_run_is_active(run):
     text, goes_on = job_monitor.frame(run(), width=8)
     assert goes_on
     assert "loss  █▃▂▁▁▁▁▁  4 to 0.1" in text
-    assert "last remark: batch: now 64" in text
+    assert "last warning: batch: now 64" in text
 
 
-def test_a_stopped_run_whose_job_waits_goes_on(run):
+def test_stopped_run_with_a_pending_job_is_active(run):
     folder = run(state="stopped", exit_code=75, job_id="77")
     assert job_monitor.frame(folder)[1] is False
     scheduler(folder, "squeue", 'echo "77 77 PENDING, start 2026-12-21T08:00:00, Priority"')
@@ -70,7 +70,7 @@ def test_a_stopped_run_whose_job_waits_goes_on(run):
     assert "nothing to stop. But a job waits to train it: `scancel 77` ends" in str(done.exception)
 
 
-def test_a_script_goes_on_by_its_own_command(run):
+def test_resume_hint_for_a_user_script_is_its_command(run):
     folder = run(state="stopped", exit_code=75)
     (folder / "env.json").write_text("{}")
     assert "stopped early, and saved; the same command goes on" in job_monitor.frame(folder)[0]
@@ -85,21 +85,21 @@ def test_a_task_with_the_id_of_its_array_ends_by_itself(run):
 
 
 @pytest.mark.parametrize(
-    ("says", "goes_on"),
+    ("response", "goes_on"),
     [
         ("echo 'slurm_load_jobs error: Invalid job id specified' >&2; exit 1", False),
         ("echo 'slurm_load_jobs error: Unable to contact slurm controller' >&2; exit 1", True),
         ("", False),
     ],
 )
-def test_a_run_that_was_killed_elsewhere_ends_with_its_job(says, goes_on, run):
+def test_a_run_that_was_killed_elsewhere_ends_with_its_job(response, goes_on, run):
     folder = run(job_id="77")
-    scheduler(folder, "squeue", says)
-    text, found = job_monitor.frame(folder)
-    assert (found, "its job is gone" in text) == (goes_on, not goes_on)
+    scheduler(folder, "squeue", response)
+    text, result = job_monitor.frame(folder)
+    assert (result, "its job is gone" in text) == (goes_on, not goes_on)
 
 
-def test_a_scheduler_that_refuses_is_no_news(run):
+def test_scheduler_error_does_not_end_the_watch(run):
     folder = run(state="complete", exit_code=0, job_id="77")
     scheduler(folder, "qstat", "echo 'qstat: 77 Job has finished' >&2; exit 35")
     text, goes_on = job_monitor.frame(folder)
@@ -113,10 +113,10 @@ def test_a_job_that_has_not_begun_is_known_by_its_name(run, monkeypatch):
     (folder / "runs/fit.job").mkdir(parents=True)
     with pytest.raises(UsageError, match="does not exist"):
         job_monitor.frame(Path("runs/fit"))
-    says = (
+    response = (
         'case "$*" in *--jobs=*) ;; *--name=fit*) echo "78 78 PENDING, start N/A, Priority" ;; esac'
     )
-    scheduler(folder, "squeue", says)
+    scheduler(folder, "squeue", response)
     for name in ("runs/fit", "runs/fit-seed-2"):
         text, goes_on = job_monitor.frame(Path(name))
         assert goes_on
@@ -136,9 +136,11 @@ def test_commands_about_a_run_whose_job_waits(run, monkeypatch):
     monkeypatch.chdir(folder)
     (folder / "runs/fit.job").mkdir(parents=True)
     (folder / "runs/fit.job/job-001.sh").write_text("#!/bin/bash\n#SBATCH --clusters=wide\n")
-    asked = "--clusters=wide"
-    says = f'case "$*" in *{asked}*) echo "CLUSTER: x"; echo "78 78 PENDING, start N/A, x" ;; esac'
-    scheduler(folder, "squeue", says)
+    flag = "--clusters=wide"
+    response = (
+        f'case "$*" in *{flag}*) echo "CLUSTER: x"; echo "78 78 PENDING, start N/A, x" ;; esac'
+    )
+    scheduler(folder, "squeue", response)
     for command in ("status", "logs", "watch --once"):
         done = CliRunner().invoke(app, [*command.split(), "runs/fit"])
         assert done.exit_code == 0
@@ -168,8 +170,8 @@ def test_stop_takes_the_job_that_waits_for_the_run_out_of_the_queue(state, run, 
         Path("status.json").rename("runs/fit/status.json")
     scheduler(folder, "squeue", SQUEUE)
     scheduler(folder, "scancel", 'echo "$*" >cancelled')
-    said = job_monitor.stop(Path("runs/fit"))
-    assert said == "runs/fit: its job 78 waited in the queue and is cancelled"
+    output = job_monitor.stop(Path("runs/fit"))
+    assert output == "runs/fit: its job 78 waited in the queue and is cancelled"
     assert Path("cancelled").read_text() == "--clusters=wide 78\n"
     assert "--clusters=wide,cm4" in Path("asked").read_text()
 
@@ -228,21 +230,21 @@ def test_a_code_that_is_no_signal(run):
     assert "exit code   1: the program's own; see the log" in text
 
 
-def test_a_job_that_can_never_start_says_so(run):
+def test_job_that_can_never_start_is_reported(run):
     folder = run(state="stopped", exit_code=75, job_id="7")
     waits = "7 7 PENDING, start N/A, PartitionConfig"
-    says = f'case "$*" in *%D*) echo 9 batch ;; *) echo "{waits}" ;; esac'
-    scheduler(folder, "squeue", says)
+    response = f'case "$*" in *%D*) echo 9 batch ;; *) echo "{waits}" ;; esac'
+    scheduler(folder, "squeue", response)
     scheduler(folder, "sinfo", "echo 2")
-    wanted = (
+    expected = (
         "queue: 7 PENDING, start N/A, waits for ever: it asks for 9 nodes, and the partition has 2"
     )
-    assert wanted in job_monitor.frame(folder)[0]
+    assert expected in job_monitor.frame(folder)[0]
     scheduler(folder, "sinfo", "echo 12")
     assert "start N/A, PartitionConfig" in job_monitor.frame(folder)[0]
 
 
-def test_bars():
+def test_sparkline():
     assert job_monitor.sparkline([1.0], 5) == ""
     assert job_monitor.sparkline([2.0, 2.0], 5) == "▁▁"
     assert job_monitor.sparkline([0.0, 7.0, 3.0], 5) == "▁█▄"
@@ -281,31 +283,31 @@ def test_fields_of_other_types_are_named_or_left_out(run):
 CLEARS = "\x1b[2J\x1b]0;owned\x07\x9b2J\u202etxt.exe\x7f\r"
 
 
-def test_no_file_of_a_run_reaches_the_terminal_as_orders(run, capsys, monkeypatch):
+def test_run_files_cannot_inject_terminal_escape_sequences(run, capsys, monkeypatch):
     """Another person's run folder could clear the screen, set its title or turn text around."""
     folder = run(state=f"stopped{CLEARS}", host=CLEARS, job_id=f"7{CLEARS}", exit_code=75)
     scheduler(folder, "squeue", "printf '7 7 PENDING, start \\033[2J, x\\n'")
     record = folder / "metrics.jsonl"
-    told = [{"kind": "note", "step": 41, "text": f"{CLEARS} said", "settings": [CLEARS]}]
-    told.append({"kind": "eval", "step": 41, "loss": 1.0, "metrics": {f"f1{CLEARS}": 1.0}})
-    record.write_text(record.read_text() + "".join(json.dumps(line) + "\n" for line in told))
+    fields = [{"kind": "note", "step": 41, "text": f"{CLEARS} said", "settings": [CLEARS]}]
+    fields.append({"kind": "eval", "step": 41, "loss": 1.0, "metrics": {f"f1{CLEARS}": 1.0}})
+    record.write_text(record.read_text() + "".join(json.dumps(line) + "\n" for line in fields))
     (folder / "logs").mkdir()
     (folder / "logs/rank-00000.log").write_text(f"{CLEARS} \x1b[31mred\x1b[0m\n\tfine\n")
     (folder / "config.toml").write_text(f'name = "{CLEARS}')
     named = folder.rename(folder.with_name(f"run{CLEARS}"))
-    for words in (["status"], ["watch", "--once"], ["logs"], ["report", "--no-page"], ["stop"]):
+    for argv in (["status"], ["watch", "--once"], ["logs"], ["report", "--no-page"], ["stop"]):
         monkeypatch.setattr(main, "_voices", (sys.stdout, sys.stderr))
-        code = run_command_line([*words, str(named)])
+        code = run_command_line([*argv, str(named)])
         shown = "".join(capsys.readouterr())
-        assert code == (2 if words == ["stop"] else 0), shown
+        assert code == (2 if argv == ["stop"] else 0), shown
         assert "^[[2J" in shown
         assert [char for char in shown if char not in "\n\t" and not char.isprintable()] == []
-        if words == ["logs"]:
+        if argv == ["logs"]:
             assert shown.endswith(" red\n\tfine\n")
 
 
 def test_commands_print_by_the_one_function_that_shows_control_characters():
     files = Path(output.__file__).parent.glob("*.py")
-    found = {path.name: re.findall(r"^\s*print\((.*)", path.read_text(), re.M) for path in files}
-    own = {"output.py": 1, "watch.py": 1}  # the latter clears the screen
-    assert {name: len(lines) for name, lines in found.items() if lines} == own
+    result = {path.name: re.findall(r"^\s*print\((.*)", path.read_text(), re.M) for path in files}
+    allowed = {"output.py": 1, "watch.py": 1}  # the latter clears the screen
+    assert {name: len(lines) for name, lines in result.items() if lines} == allowed
