@@ -74,12 +74,12 @@ def read_csv(path: Path, options: dict[str, Any]) -> Any:
         raise ConfigError(f"data.options are those of pandas.read_csv: {error}") from None
     except pandas.errors.ParserWarning:
         raise DataError(
-            f"{path}: rows have more values than there are names. If each row begins with a label or "
-            "an index, set data.options = { index_col = 0 }"
+            f"{path}: rows have more values than there are names. If each row begins with a label "
+            "or an index, set data.options = { index_col = 0 }"
         ) from None
     except UnicodeDecodeError:
         raise DataError(
-            f'{path}: is not UTF-8; if from Windows: data.options = {{ encoding = "cp1252" }}'
+            f'{path}: is not UTF-8; for Windows files: data.options = {{ encoding = "cp1252" }}'
         ) from None
     except pandas.errors.EmptyDataError:
         raise DataError(f"{path}: is empty; it needs a line of column names, then rows") from None
