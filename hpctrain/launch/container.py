@@ -106,7 +106,7 @@ def find_program(preferred: str | None = None, *, required: bool = True) -> str:
         required: False where the command is only printed, so that the program may be missing.
 
     Raises:
-        BackendError: there is none, and one is required.
+        BackendError: No runtime is found, and one is required.
     """
     names = (preferred,) if preferred else PROGRAMS
     runtime = next((name for name in names if shutil.which(name)), None)
@@ -125,7 +125,7 @@ def can_share(program: str) -> bool:
     Local; runs `PROGRAM --version`.
 
     Raises:
-        BackendError: the program does not start.
+        BackendError: The runtime cannot be started, or hangs.
     """
     result = ask([program, "--version"], LOAD_APPTAINER_HINT)
     version = re.match(r"apptainer version (\d+)\.(\d+)", result.stdout)

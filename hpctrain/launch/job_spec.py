@@ -215,7 +215,7 @@ def parse_seeds(text: str) -> tuple[int, ...]:
     """Parse a list of seeds and seed ranges, such as `1,2,5-7`, into integers. Local.
 
     Raises:
-        UsageError: it is no such list.
+        UsageError: The list is malformed, or has too many or too large seeds.
     """
     seeds: list[int] = []
     for part in text.split(",") if text else ():
@@ -234,7 +234,7 @@ def parse_environment(texts: Sequence[str]) -> dict[str, str]:
     """Parse the NAME=VALUE arguments of --env into a dictionary. Local.
 
     Raises:
-        UsageError: a text without "=".
+        UsageError: An argument has no "=".
     """
     pairs = [text.partition("=") for text in texts]
     if malformed := [name for name, equals, _ in pairs if not equals]:
@@ -269,7 +269,7 @@ def parse_gpus(text: str) -> tuple[str, int]:
     Local.
 
     Raises:
-        UsageError: it is neither.
+        UsageError: The text has neither form.
     """
     match = re.fullmatch(rf"(?:({GPU_KIND}):)?(\d{{1,99}})", text.strip())
     if not match:
@@ -281,7 +281,7 @@ def parse_memory(text: str) -> str:
     """Convert a memory size such as 64gb to SLURM's notation, 64G. Local, pure.
 
     Raises:
-        UsageError: it is no amount of memory, or a number alone.
+        UsageError: The text is no memory size, or is a number without a unit.
     """
     match = re.fullmatch(_MEMORY, text.strip(), re.IGNORECASE)
     if not match:
@@ -294,5 +294,6 @@ def parse_memory(text: str) -> str:
 
 
 def _match(option: str, text: str, pattern: str, allowed: str) -> None:
+    """Raise a UsageError that describes the allowed values if `text` does not match."""
     if not re.fullmatch(pattern, text):
         raise UsageError(f"{option} {text!r}: {allowed}")

@@ -32,7 +32,7 @@ def one_line(text: str) -> str:
     """Return the text unchanged if it has no line break or other control character. Local.
 
     Raises:
-        ValueError: it holds a line break or another control character.
+        ValueError: The text has such a character.
     """
     if any(unicodedata.category(character) in _NOT_IN_A_LINE for character in text):
         raise ValueError("must be one line without control characters")
@@ -124,10 +124,10 @@ def load_site(name_or_path: str, environment: Mapping[str, str] = os.environ) ->
 
     Args:
         name_or_path: A name, or the path of a file that ends with .toml.
-        environment: where HPCTRAIN_SITES and HOME are looked up.
+        environment: Where HPCTRAIN_SITES and HOME are looked up.
 
     Raises:
-        ConfigError: no such profile (with the known ones), or a mistake in it.
+        ConfigError: The profile is invalid, or does not exist; then it lists the known ones.
     """
     if name_or_path.lower().endswith(".toml"):
         return _read(Path(name_or_path))

@@ -205,6 +205,7 @@ def _directives(job: Job, site: Site) -> list[str]:
 
 
 def _srun(job: Job, site: Site) -> list[str]:
+    """Return lines that fill the bash array `launch` with the srun command."""
     mpi = f" --mpi={quoted(site.srun_mpi)}" if site.srun_mpi else ""
     return [
         "# Use a new step id for every attempt: a crashed node may still hold the old step's PMIx",
@@ -223,4 +224,5 @@ def _srun(job: Job, site: Site) -> list[str]:
 
 
 def _mpirun(job: Job, site: Site) -> list[str]:
+    """Return lines that fill the bash array `launch` with mpirun, inside a SLURM job."""
     return render_mpirun_command(job, site, _OF_THE_JOB, [], remote_shell=bool(site.agent))

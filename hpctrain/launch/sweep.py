@@ -47,9 +47,7 @@ def sweep(
         log: Prints a progress line.
 
     Returns:
-        The exit code (0, 75 if stopped early, or that of the first failure) and the run folders
-            that
-        exist.
+        The exit code (0, 75 if stopped, or that of the first failure) and the existing run folders.
 
     Raises:
         BackendError: The launcher cannot be started.
@@ -70,11 +68,7 @@ def sweep(
         if (folder / "metrics.jsonl").exists():
             folders.append(folder)
         new_status = read_status(folder)
-        stopped = (
-            new_status is not None
-            and new_status != old_status
-            and new_status.exit_code == EXIT_STOPPED
-        )
+        stopped = new_status and new_status != old_status and new_status.exit_code == EXIT_STOPPED
         if run_code == EXIT_STOPPED or (run_code and stopped):
             say("stopped; run the same command again to resume")
             return EXIT_STOPPED, folders

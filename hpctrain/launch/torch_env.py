@@ -124,6 +124,7 @@ def places(ranks: Sequence[Rank]) -> list[dict[str, str]]:
 
 
 def _name_of(start: str) -> str:
+    """Return the name of the rendezvous file, derived from an id of this launch."""
     return f".hpctrain-ddp-{hashlib.sha256(start.encode()).hexdigest()[:16]}"
 
 

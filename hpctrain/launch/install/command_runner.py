@@ -137,8 +137,8 @@ class Commands:
         """Run a command with `extra` added to its environment, and log its output.
 
         Raises:
-            SetupError: it failed or took too long; with the end of its output and, where known,
-                a remedy.
+            SetupError: The command failed or timed out. The message has the end of its output and,
+                if known, a remedy.
         """
         with self.log.open("ab") as log_file:
             log_file.write(f"\n$ {' '.join(map(str, command))}\n".encode())
@@ -209,7 +209,7 @@ def run_probe(
     """Run a short command, and return its exit code and output.
 
     Raises:
-        SetupError: it did not end within `PROBE_TIMEOUT_S`.
+        SetupError: The command did not end within `PROBE_TIMEOUT_S`.
     """
     argv = [str(part) for part in command]
     try:

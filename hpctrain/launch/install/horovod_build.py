@@ -112,7 +112,7 @@ def replace_once(path: Path, old: str, new: str) -> None:
     """Replace `old` with `new` in a file, in which it must occur exactly once.
 
     Raises:
-        SetupError: it does not occur exactly once: the source is not the one this was written for.
+        SetupError: `old` does not occur exactly once, so the patch is for another source.
     """
     text = path.read_text()
     if text.count(old) != 1:
@@ -143,7 +143,7 @@ def unpack(archive: Path, folder: Path) -> Path:
     """Verify the checksum of Horovod's source archive and extract it; return the source folder.
 
     Raises:
-        SetupError: it is not the archive that was reviewed.
+        SetupError: The archive's SHA-256 is not the expected one.
     """
     checksum = hashlib.sha256(archive.read_bytes()).hexdigest()
     if checksum != ARCHIVE_SHA256:
@@ -251,7 +251,7 @@ def torch_versions() -> tuple[str, str | None]:
     """Return the installed torch's version and its CUDA version, without importing torch.
 
     Raises:
-        SetupError: there is none.
+        SetupError: torch is not installed.
     """
     try:
         version = importlib.metadata.version("torch")

@@ -81,7 +81,7 @@ def version_of_compiler(mpicxx: Path | str, env: Mapping[str, str]) -> str:
     """Compile and run a probe with `mpicxx`; return the version of the MPI library that it links.
 
     Raises:
-        SetupError: it does not compile, or what it compiles does not start.
+        SetupError: The probe does not compile, or does not run.
     """
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
         source = Path(folder, "probe.cpp")
