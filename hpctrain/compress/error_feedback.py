@@ -1,29 +1,31 @@
-"""Error feedback: what was not sent waits in a residual and is offered again.
+"""Error feedback for top-k: what a step does not send is kept in a residual for later steps.
 
-Of one piece of the gradient, per step, with g the fresh gradient sum (already divided by the global
-batch), M the number of parties that compress, and c <= 1 the clipping factor:
+For one gradient shard, let g be this step's gradient sum (already divided by the global batch
+size), M the number of compression groups (nodes or ranks), and c <= 1 the clipping factor:
 
     g   <- c g + weight_decay / M * w
     u   <- momentum * u + g;   d = g + momentum * u if nesterov else u;   d = g without momentum
-    d <- AdamW's, of u and g, where there is a second moment (`second_moment`)
-    acc <- residual + lr * d
-    sent is picked from acc, and the sum of all parties' sent is subtracted from w
-    residual <- acc - sent;   with `masking`, u <- 0 where something was sent
+    d   <- AdamW's direction from u and g, if there is a second moment (`adam_second_moment.py`)
+    acc <- residual + lr * d                (the accumulator)
+    sent is selected from acc, and the sum of all groups' sent is subtracted from w
+    residual <- acc - sent;   with `masking`, u <- 0 at the elements that were sent
 
-Residual and velocity keep their values until `commit`, so that a step in which any party saw inf or
-NaN leaves no trace. Without momentum acc is made in a second vector, which then becomes the
-residual, and `undo` goes back to the first; with momentum there are two velocities instead, and acc
-is made in the memory of g and copied. That makes 2 or 3 vectors.
+The residual and the velocity only change in `commit_step`, so a step in which any group saw inf or
+NaN has no effect. Without momentum, acc is computed in a second buffer, which then becomes the
+residual, and `undo` returns to the first. With momentum, there are two velocity buffers instead,
+and acc is computed in the memory of g and copied. This takes 2 or 3 vectors.
 
-The residual is in units of the update, since lr multiplies the fresh gradient before it is added:
-Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1), with the sum over parties in place of the mean
-(the division by the number of samples comes before). A residual is therefore never rescaled, and
-the sum of all residuals is conserved whatever the number of parties. Momentum before selection and
-the masking of u are those of Deep Gradient Compression (Lin et al. 2018, arXiv 1712.01887, sections
-3.1 and 3.3), as is clipping each party's gradient to clip_norm / sqrt(M) (section 3.2). Three
-differences: the velocity is not accumulated without lr, and masking is a choice. Without it, w less
-all residuals moves exactly as under momentum SGD; with it an entry that is sent at every step has
-no momentum at all, while one that is summed whole (`total`) keeps all of it.
+The residual is in units of the parameter update, because lr multiplies the gradient before it is
+added. This follows Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1), with the sum over groups
+instead of the mean (the gradient is already divided by the number of samples). A residual is
+therefore never rescaled, and the sum of all residuals is conserved for any number of groups.
+
+Momentum before selection and the masking of u come from Deep Gradient Compression (Lin et al. 2018,
+arXiv 1712.01887, sections 3.1 and 3.3), as does clipping each group's gradient to clip_norm /
+sqrt(M) (section 3.2). Unlike there, the velocity is not accumulated without lr, and masking is
+optional. Without masking, w minus all residuals moves exactly as under momentum SGD. With it, an
+element that is sent at every step has no momentum at all, while one that is all-reduced densely
+(`dense_accumulator`) keeps all of it.
 """
 
 from __future__ import annotations
@@ -45,75 +47,76 @@ Vector = TypeVar("Vector", np.ndarray, torch.Tensor)
 
 @dataclass(frozen=True)
 class LocalRule:
-    """The part of the update rule that comes before selection."""
+    """The part of the optimizer's update rule that is applied locally, before top-k selection."""
 
     momentum: float = 0.0
     nesterov: bool = False
     weight_decay: float = 0.0
-    """Already divided by the number of parties."""
+    """L2 weight decay, already divided by the number of compression groups."""
     feedback: bool = True
-    """Keep what is not sent; without it, it is lost."""
+    """Keep unsent elements in the residual; if False, they are dropped."""
     masking: bool = False
-    """Set the velocity to zero where something is sent; needs momentum."""
+    """Zero the velocity of the elements that are sent; requires momentum."""
 
 
 class Residual(Generic[Vector]):
-    """A residual that `undo` brings back without a copy of it. All methods are local.
+    """An error-feedback residual that can be rolled back without copying it. Local.
 
-    Without momentum each step makes the next residual in another vector. Two take turns; a third
-    one comes in where `undo` is to go back by more than one step.
+    Without momentum, each step writes the next residual into another buffer. Two buffers alternate;
+    a third is allocated when `undo` has to go back more than one step.
     """
 
     residual_N: Vector
-    """As last committed."""
+    """The residual after the last committed step."""
     _squares: Any
-    """Its sum of squares, as the subclass keeps it."""
+    """The residual's squared norm, in a form that the subclass chooses."""
     _turns: list[Vector]
-    """The vectors that take turns; none with momentum, or where nothing waits."""
+    """The alternating residual buffers; empty with momentum or without a residual."""
     _remembered: tuple[Vector, Any] | None = None
 
     @property
     def owed_N(self) -> Vector:
-        """The residual as `undo` would leave it."""
+        """The residual that `undo` would restore: the snapshot, or else the current one."""
         return self.residual_N if self._remembered is None else self._remembered[0]
 
     def remember(self) -> None:
-        """From now on `undo` restores the present residual, which has no momentum."""
+        """Snapshot the residual for `undo`, unless a snapshot exists. Requires no momentum."""
         if self._remembered is None:
             self._remembered = self.residual_N, self._squares
 
     def undo(self) -> None:
-        """Take back what was committed since `remember`."""
+        """Roll the residual back to the snapshot taken by `remember`, if there is one."""
         if self._remembered is not None:
             self.residual_N, self._squares = self._remembered
 
     def forget(self) -> None:
-        """What was committed since `remember` stays."""
+        """Drop the residual's snapshot, which makes the steps since `remember` final."""
         self._remembered = None
 
     def ask_pick(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
-        """Say what `pick` will be asked for. Once the answer is complete it does not wait.
+        """Start the top-k selection on the GPU, and return handles to wait on.
 
-        A GPU begins to select; other buckets can go on meanwhile. On the CPU nobody waits.
+        Once they complete, `select_topk` does not block; other buckets can proceed meanwhile. On
+        the CPU there is nothing to start, and no handle.
         """
         return ()
 
     def ask_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
-        """The same for `values`."""
+        """Start copying accumulator elements to the host for `gather_values`; return handles."""
         return ()
 
     def ask_sample(self, where: slice) -> Sequence[Handle]:
-        """The same for `sample`."""
+        """Start copying a strided sample of the accumulator to the host; return handles."""
         return ()
 
     def ask_total(self) -> Sequence[Handle]:
-        """The same for `total`."""
+        """Start copying the accumulator to the host for a dense all-reduce; return handles."""
         return ()
 
     def _next(self) -> Vector:
-        """The vector whose turn it is: one that holds nothing that is still needed."""
+        """Return a buffer that holds neither the current residual nor its snapshot."""
         needed = self.residual_N, self.owed_N
-        free = [v for v in self._turns if all(v is not one for one in needed)]
+        free = [v for v in self._turns if all(v is not used for used in needed)]
         if not free:
             free = [self.residual_N * 0]
             self._turns += free
@@ -121,75 +124,73 @@ class Residual(Generic[Vector]):
 
 
 class Feedback(Residual[np.ndarray]):
-    """The residual and velocity of one piece of the gradient. All methods are local.
+    """Error-feedback residual and momentum of one gradient shard on the CPU. Local.
 
     Args:
-        rule: The update rule.
-        grad_N: float32; this rank's fresh gradient, overwritten.
-        neighbours: The same piece of the gradients of the node's other ranks, to be added.
+        rule: The update rule applied before selection.
+        grad_N: float32; this rank's gradient of the current step, overwritten.
+        peer_grads: The same shard of the gradients of the node's other ranks, which are added.
         params_N: The parameters, for weight decay.
-        all_N: Where acc is to be made if all of it is sent at every step: there is no residual, but
-            one that `load` brings is sent with the first step.
-        second: For AdamW; `rule.momentum` is its first decay.
-        residual_N: Where the residual always is to lie, zeros; by default in memory of its own.
-        block: Entries per block of `prepare`.
+        dense_N: Buffer for the accumulator of a shard that is sent densely at every step. Such a
+            shard has no residual, but one loaded from a checkpoint is sent in the first step.
+        second_moment: AdamW's second moment; `rule.momentum` is then AdamW's beta1.
+        residual_N: A zeroed buffer in which the residual must stay; by default one is allocated.
+        block: Elements per call of `accumulate_block`.
     """
 
     def __init__(
         self,
         rule: LocalRule,
         grad_N: np.ndarray,
-        neighbours: Sequence[np.ndarray],
+        peer_grads: Sequence[np.ndarray],
         params_N: np.ndarray,
-        all_N: np.ndarray | None = None,
+        dense_N: np.ndarray | None = None,
         second: SecondMoment | None = None,
         residual_N: np.ndarray | None = None,
         *,
         block: int = BLOCK,
     ) -> None:
         self.n = len(grad_N)
-        waits = all_N is None
-        placed = residual_N is not None
-        self.residual_N = np.zeros(self.n if waits else 0, np.float32)
+        has_residual = dense_N is None
+        preallocated = residual_N is not None
+        self.residual_N = np.zeros(self.n if has_residual else 0, np.float32)
         if residual_N is not None:
             self.residual_N = residual_N
         self.velocity_N = np.zeros(self.n if rule.momentum else 0, np.float32)
-        """As last committed; empty without momentum."""
+        """The momentum buffer after the last committed step; empty without momentum."""
         self._squares = 0.0
-        self._rule, self._waits, self._block, self.second = rule, waits, block, second
-        self._grad_N, self._neighbours, self._params_N = grad_N, neighbours, params_N
+        self._rule, self._waits, self._block, self.second = rule, has_residual, block, second
+        self._grad_N, self._neighbours, self._params_N = grad_N, peer_grads, params_N
         self._next_velocity_N = np.zeros_like(self.velocity_N)
-        self._in_place = waits and (bool(rule.momentum) or placed)
-        self._turns = [] if self._in_place or not waits else [self.residual_N]
-        self.acc_N = grad_N if all_N is None else all_N
+        self._in_place = has_residual and (bool(rule.momentum) or preallocated)
+        self._turns = [] if self._in_place or not has_residual else [self.residual_N]
+        self.acc_N = grad_N if dense_N is None else dense_N
         self._lr, self._clip, self._watch = 0.0, 1.0, True
         self._prepared, self._finite = False, True
         self._looks = False
-        """Whether `prepare` looks for inf and NaN."""
+        """True if `accumulate_block` checks for inf and NaN."""
         self._grads = self._blocks_of(self._grad_N)
         self._accs = self._blocks_of(self.acc_N)
         self._residuals = self._blocks_of(self.residual_N)
-        """As they were when the step began."""
+        """Blocks of the residual as it was at the start of the step."""
         self._velocities = self._blocks_of(self.velocity_N)
         self._next_velocities = self._blocks_of(self._next_velocity_N)
         self._params = self._blocks_of(params_N)
-        parts = [self._blocks_of(neighbour) for neighbour in neighbours]
-        self._neighbour_blocks = [
-            [part[number] for part in parts] for number in range(len(self._grads))
-        ]
+        parts = [self._blocks_of(peer_grad) for peer_grad in peer_grads]
+        self._neighbour_blocks = [[part[i] for part in parts] for i in range(len(self._grads))]
 
     def begin(self, lr: float, clip: float = 1.0, *, watch: bool = True, step: int = 0) -> None:
-        """A step starts.
+        """Set the learning rate and clipping factor of a new step, and reset the accumulator.
 
         Args:
-            lr: Its step size.
-            clip: The factor that clips the fresh gradient.
-            watch: Whether `residual_sq` is wanted, which takes a pass over the residual.
-            step: Its number; a GPU samples other entries at each, the same in a resumed run.
+            lr: The learning rate.
+            clip: The factor by which gradient clipping scales this step's gradient.
+            track_norm: Compute `residual_sq`, which takes one pass over the residual.
+            step: The step number. On a GPU it determines the threshold sample, so that a resumed
+                run samples the same elements.
         """
         self._lr, self._clip, self._watch = lr, clip, watch
-        self._prepared = False
-        self._looks, self._finite = False, True
+        self._prepared, self._looks, self._finite = False, False, True
         if self._turns:
             self.acc_N = self._next()
             self._accs = self._blocks_of(self.acc_N)
@@ -199,72 +200,70 @@ class Feedback(Residual[np.ndarray]):
 
     @property
     def residual_sq(self) -> float:
-        """Sum of squares of the residual as last committed; NaN after a step without `watch`."""
+        """The squared norm of the committed residual; NaN after a step without `track_norm`."""
         return float(self._squares)
 
     def fresh_sq(self) -> float:
-        """Sum of squares of the fresh gradient, before `begin`."""
-        found = 0.0
-        for number, grad in enumerate(self._grads):
-            total = grad
-            for neighbour in self._neighbour_blocks[number]:
-                total = total + neighbour
-            found += float(torch.dot(total, total))
-        return found
+        """Return the squared norm of the node's summed gradient. Call before `begin_step`."""
+        norm_sq = 0.0
+        for grad, peer_grads in zip(self._grads, self._neighbour_blocks, strict=True):
+            total = sum(peer_grads, grad)
+            norm_sq += float(torch.dot(total, total))
+        return norm_sq
 
     @np.errstate(all="ignore")
-    def sample(self, where: slice) -> np.ndarray:
-        """acc[where] as `prepare` will make it. Changes nothing."""
+    def sample(self, region: slice) -> np.ndarray:
+        """Return the values that the accumulator will have in `region`, without side effects."""
         if self._prepared:
-            return self.acc_N[where]
+            return self.acc_N[region]
         rule = self._rule
-        grad: np.ndarray = self._grad_N[where].copy()
-        for neighbour in self._neighbours:
-            grad += neighbour[where]
+        grad: np.ndarray = self._grad_N[region].copy()
+        for peer_grad in self._neighbours:
+            grad += peer_grad[region]
         if self._clip != 1.0:
             grad *= self._clip
         if rule.weight_decay:
-            grad += rule.weight_decay * self._params_N[where]
+            grad += rule.weight_decay * self._params_N[region]
         direction = grad
         if rule.momentum:
-            velocity = rule.momentum * self.velocity_N[where] + grad
+            velocity = rule.momentum * self.velocity_N[region] + grad
             direction = grad + rule.momentum * velocity if rule.nesterov else velocity
         if self.second:
             parts = torch.from_numpy(direction), torch.from_numpy(grad)
-            direction = self.second.divide(*parts, where, look=True).numpy()
+            direction = self.second.divide(*parts, region, look=True).numpy()
         direction *= np.float32(self._lr)
         if self._keeps:
-            direction += self.residual_N[where]
+            direction += self.residual_N[region]
         return direction
 
     def prepare(self, start: int, stop: int) -> None:
-        """Make acc[start:stop], a whole block, out of the fresh gradient there, once per step."""
+        """Compute one block of the accumulator, residual + lr * direction, once per step."""
         if self._prepared:
             return
-        rule, number = self._rule, start // self._block
-        grad, acc, params = self._grads[number], self._accs[number], self._params[number]
-        for neighbour in self._neighbour_blocks[number]:
-            grad.add_(neighbour)
+        rule, index = self._rule, start // self._block
+        grad, acc, params = self._grads[index], self._accs[index], self._params[index]
+        for peer_grad in self._neighbour_blocks[index]:
+            grad.add_(peer_grad)
         if self._clip != 1.0:
             grad.mul_(self._clip)
         if rule.weight_decay:
             grad.add_(params, alpha=rule.weight_decay)
         direction = grad
         if rule.momentum:
-            after = self._next_velocities[number]
-            torch.add(grad, self._velocities[number], alpha=rule.momentum, out=after)
-            direction = grad.add_(after, alpha=rule.momentum) if rule.nesterov else after
+            velocity = self._next_velocities[index]
+            torch.add(grad, self._velocities[index], alpha=rule.momentum, out=velocity)
+            direction = grad.add_(velocity, alpha=rule.momentum) if rule.nesterov else velocity
         if self.second:
             direction = self.second.divide(direction, grad, slice(start, stop))
         if self._keeps:
-            torch.add(self._residuals[number], direction, alpha=self._lr, out=acc)
+            torch.add(self._residuals[index], direction, alpha=self._lr, out=acc)
         else:
             torch.mul(direction, self._lr, out=acc)
         if self._looks and not math.isfinite(float(torch.dot(acc, acc))):
             self._finite = self._finite and bool(torch.isfinite(acc).all())
 
     def prepare_all(self) -> bool:
-        """`prepare` every block. Whether acc is finite."""
+        """Compute the entire accumulator, and return True if it is finite."""
         self._looks = True
         for start in range(0, self.n, self._block):
             self.prepare(start, min(start + self._block, self.n))
@@ -272,70 +271,74 @@ class Feedback(Residual[np.ndarray]):
         return self._finite
 
     def pick(self, selector: Selector, k: int, start: int = 0, stop: int | None = None) -> Picked:
-        """The k entries of acc[start:stop] of largest magnitude; all of acc unless it is prepared.
+        """Select the k elements of largest magnitude from the accumulator's range [start, stop).
 
-        Returns:
-            Positions count from `start`.
+        A partial range requires `accumulate_all` first. The returned indices count from `start`.
         """
         if self._prepared:
             return selector.pick(self.acc_N[start:stop], k)
-        assert (start, stop) == (0, None), "prepare_all() comes before a part is picked"
+        assert (start, stop) == (0, None), "call accumulate_all() before selecting from a range"
         return selector.pick(self.acc_N, k, sample=self.sample, prepare=self.prepare)
 
     def values(self, indices_K: np.ndarray) -> np.ndarray:
-        """What acc holds at these positions."""
-        found: np.ndarray = self.acc_N[indices_K]
-        return found
+        """Return the accumulator's values at the given indices."""
+        return np.asarray(self.acc_N[indices_K])
 
     def total(self) -> tuple[np.ndarray, bool]:
-        """Make all of acc, to be summed over parties in place. With it, whether it is finite."""
-        finite = self.prepare_all()
-        return self.acc_N, finite
+        """Return the entire accumulator for an in-place all-reduce, and whether it is finite."""
+        return self.acc_N, self.prepare_all()
 
     def take(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
-        """`sent_K` goes out at `indices_K` (no index twice): what is left there stays in acc."""
+        """Subtract the sent values from the accumulator, and mask their momentum if enabled.
+
+        No index may occur twice.
+        """
         self.acc_N[indices_K] -= sent_K
         if self._rule.masking:
             self._next_velocity_N[indices_K] = 0.0
 
     def publish(self) -> None:
-        """Put acc where the node's other ranks read it: into `all_N`, or else the gradient."""
+        """Place the accumulator in the shared memory that the node's other ranks read.
+
+        That is the buffer `dense_N` if it was given, else this rank's gradient.
+        """
         if self._waits and not self._in_place:
             self._grad_N[:] = self.acc_N
 
     def commit(self, *, sent_all: bool = False, kept: Sequence[slice] = ()) -> None:
-        """The step counts: acc becomes the residual, zero where all was sent.
+        """Make the accumulator the new residual, or zero the residual if everything was sent.
 
-        In the parts `kept` residual and velocity stay what they are.
+        The residual and the velocity keep their old values in the regions `frozen`.
         """
         vectors = (self.residual_N, self.velocity_N)
-        before = [[vector[where].copy() for where in kept] for vector in vectors]
-        nothing_waits = sent_all or not self._rule.feedback
+        before = [[vector[region].copy() for region in kept] for vector in vectors]
+        zero_residual = sent_all or not self._rule.feedback
         if not self._waits:
             self.residual_N = self.residual_N[:0]
         elif self._in_place:
-            self.residual_N[:] = 0.0 if nothing_waits else self.acc_N
+            self.residual_N[:] = 0.0 if zero_residual else self.acc_N
         else:
             self.residual_N = self.acc_N
-            if nothing_waits:
+            if zero_residual:
                 self.residual_N[:] = 0.0
         if self._rule.momentum:
             self.velocity_N, self._next_velocity_N = self._next_velocity_N, self.velocity_N
             self._velocities, self._next_velocities = self._next_velocities, self._velocities
         for vector, parts in zip((self.residual_N, self.velocity_N), before, strict=True):
-            for where, values in zip(kept, parts, strict=True):
-                vector[where] = values[: len(vector[where])]
+            for region, values in zip(kept, parts, strict=True):
+                vector[region] = values[: len(vector[region])]
         if self.second:
             self.second.commit(kept)
-        nothing_waits = sent_all or not self._keeps
-        self._squares = (
-            0.0 if nothing_waits and not kept else self._squared() if self._watch else math.nan
-        )
+        if (sent_all or not self._keeps) and not kept:
+            self._squares = 0.0
+        else:
+            self._squares = self._squared() if self._watch else math.nan
 
     def stored(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Residual (N,) as `undo` would leave it and velocity (N,), empty without momentum.
+        """Return the residual (N,) and the velocity (N,) for a checkpoint.
 
-        They may alias live memory.
+        The residual is the one that `undo` would restore. The velocity is empty without momentum.
+        Both may alias live memory.
         """
         residual_N = self.owed_N if len(self.owed_N) else np.zeros(self.n, np.float32)
         return torch.from_numpy(residual_N), torch.from_numpy(self.velocity_N)
@@ -343,7 +346,10 @@ class Feedback(Residual[np.ndarray]):
     def load(
         self, residual_N: torch.Tensor, velocity_N: torch.Tensor | None, *, watched: bool = True
     ) -> None:
-        """Take stored values; `watched` as `begin` had it in the last step."""
+        """Restore the residual and the velocity from a checkpoint.
+
+        `norm_tracked` is the `track_norm` of the last step before the checkpoint.
+        """
         if not self._waits:
             self.residual_N = np.zeros(self.n if residual_N.any() else 0, np.float32)
         self.residual_N[:] = residual_N[: len(self.residual_N)]
@@ -354,11 +360,12 @@ class Feedback(Residual[np.ndarray]):
             self.velocity_N[:] = velocity_N
 
     def _squared(self) -> float:
-        """The residual's sum of squares."""
+        """Compute the squared norm of the residual, block by block."""
         return sum(float(torch.dot(part, part)) for part in self._blocks_of(self.residual_N))
 
     @property
     def _keeps(self) -> bool:
+        """True if error feedback is enabled and there is a residual to add."""
         return self._rule.feedback and len(self.residual_N) > 0
 
     def _blocks_of(self, vector: np.ndarray) -> Sequence[torch.Tensor]:

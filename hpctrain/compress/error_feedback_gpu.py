@@ -1,8 +1,9 @@
-"""Error feedback of a gradient on a GPU: `feedback`'s rule, with only picked entries on the host.
+"""Error feedback for top-k on a GPU; only the selected elements are copied to the host.
 
-Everything runs on the device's current stream, behind the backward pass that made the gradient.
-Each rank compresses for itself: there are no neighbours to add. `select_device` picks, so the count
-of a step is an upper bound. Checked on the host only, where tensors take the same way.
+The update rule is that of `error_feedback.py`. Everything runs on the device's current stream,
+after the backward pass that produced the gradient. Each rank compresses its own gradient, so no
+peer gradients are added. Selection is approximate (`topk_select_gpu.py`), so k is an upper bound.
+The code has been tested with CPU tensors only, which take the same path.
 """
 
 from __future__ import annotations
@@ -23,15 +24,17 @@ from hpctrain.transport.pinned_memory import HostCopy, host_copy
 
 
 class DeviceFeedback(Residual[Tensor]):
-    """As `feedback.Feedback`, of tensors. All methods are local.
+    """Error-feedback residual and momentum of one gradient shard on a GPU. Local.
+
+    It has the same interface as `ErrorFeedback`.
 
     Args:
-        rule: The update rule.
-        grad_N: This rank's fresh gradient, overwritten.
+        rule: The update rule applied before selection.
+        grad_N: This rank's gradient of the current step, overwritten.
         params_N: The parameters, for weight decay.
-        sum_N: Host memory (N,) float32 for the sum of acc over parties.
-        second: As of `Feedback`.
-        waits: Whether entries may have to wait; False: all are sent at every step.
+        sum_N: (N,) float32 host buffer for the dense all-reduce of the accumulator.
+        second_moment: AdamW's second moment, or None.
+        has_residual: False if all elements are sent at every step.
     """
 
     def __init__(
@@ -40,34 +43,33 @@ class DeviceFeedback(Residual[Tensor]):
         grad_N: Tensor,
         params_N: Tensor,
         sum_N: np.ndarray,
-        second: SecondMoment | None = None,
+        second_moment: SecondMoment | None = None,
         *,
         waits: bool,
     ) -> None:
         self.n = len(grad_N)
         self.residual_N = torch.zeros_like(grad_N if waits else grad_N[:0])
         self.velocity_N = torch.zeros_like(grad_N if rule.momentum else grad_N[:0])
-        nothing = HostCopy(torch.zeros((), device="cpu"))
-        self._squares = nothing
+        self._squares = HostCopy(torch.zeros((), device="cpu"))
         self._turns = [self.residual_N] if waits else []
         self._rule, self._grad_N, self._params_N = rule, grad_N, params_N
-        self._sum_N, self._waits, self.second = sum_N, waits, second
+        self._sum_N, self._waits, self.second = sum_N, waits, second_moment
         self._next_velocity_N = torch.zeros_like(self.velocity_N)
         self._acc_N = self.residual_N if waits else torch.zeros_like(grad_N)
         self._lr, self._clip, self._watch, self._step = 0.0, 1.0, True, 0
         self._prepared = False
         self._asked: HostCopy | None = None
-        """What is on its way: the answer to the last `ask_...`."""
+        """The device-to-host copy that the last `prefetch_*` call started."""
         self._finite: HostCopy | None = None
-        """Whether acc is, where it is known or on its way."""
+        """Host copy of the flag that the accumulator is finite; None until it is requested."""
 
     @property
     def residual_sq(self) -> float:
-        """As `Feedback.residual_sq`; waits only right after it was made."""
+        """The squared norm of the committed residual; waits for the GPU if not yet copied."""
         return float(self._squares.read())
 
     def begin(self, lr: float, clip: float = 1.0, *, watch: bool = True, step: int = 0) -> None:
-        """As `Feedback.begin`."""
+        """Set the learning rate and clipping factor of a new step, and reset the accumulator."""
         self._lr, self._clip, self._watch, self._step = lr, clip, watch, step
         self._prepared, self._asked, self._finite = False, None, None
         if self._turns:
@@ -76,92 +78,87 @@ class DeviceFeedback(Residual[Tensor]):
             self.second.begin()
 
     def prepare_all(self) -> bool:
-        """Make acc. Whether it is finite; waits unless a part of it or all was asked for."""
+        """Compute the entire accumulator, and return True if it is finite.
+
+        This waits for the GPU, unless a range of the accumulator or all of it was prefetched.
+        """
         self._prepare()
         if self._finite is None:
             self._finite = HostCopy(torch.isfinite(self._acc_N.sum()))
         return bool(self._finite.read())
 
-    def ask_sample(self, where: slice) -> Sequence[Handle]:
-        """As `Residual.ask_sample`."""
+    def ask_sample(self, region: slice) -> Sequence[Handle]:
+        """Start copying a strided sample of the accumulator to the host; return the handle."""
         self._prepare()
-        return self._send(self._acc_N[where])
+        return self._send(self._acc_N[region])
 
-    def sample(self, where: slice) -> np.ndarray:
-        """acc[where] on the host."""
+    def sample(self, region: slice) -> np.ndarray:
+        """Return the accumulator's values in `region` as a host array."""
         if self._asked is None:
-            self.ask_sample(where)
+            self.ask_sample(region)
         return self._answer()
 
     def ask_pick(self, k: int, start: int = 0, stop: int | None = None) -> Sequence[Handle]:
-        """As `Residual.ask_pick`."""
+        """Start the top-k selection and the copy of its result to the host; return the handle."""
         self._prepare()
         if (start, stop) != (0, None):
             self._finite = HostCopy(torch.isfinite(self._acc_N.sum()))
-        found = pick_on_device(self._acc_N[start:stop], k, self._step)
-        # In one message: the host waits for the device once.
-        parts = [found.indices_K.to(torch.int32), found.values_K, found.finite.to(torch.uint8)]
+        selected = pick_on_device(self._acc_N[start:stop], k, self._step)
+        # Pack everything into one copy, so that the host waits for the device only once.
+        parts = [
+            selected.indices_K.to(torch.int32),
+            selected.values_K,
+            selected.finite.to(torch.uint8),
+        ]
         return self._send(torch.cat([part.reshape(-1).view(torch.uint8) for part in parts]))
 
     def pick(self, selector: Selector, k: int, start: int = 0, stop: int | None = None) -> Picked:
-        """As `Feedback.pick`, of about k entries, on the host."""
+        """Return about the k largest elements of the accumulator's range, as host arrays."""
         if self._asked is None:
             self.ask_pick(k, start, stop)
         message = self._answer()
         indices, values = np.split(message[:-1], 2)
         values = values.view(np.float32)
-        real = values != 0.0
-        return Picked(indices.view(np.uint32)[real], values[real], bool(message[-1]))
+        nonzero = values != 0.0
+        return Picked(indices.view(np.uint32)[nonzero], values[nonzero], bool(message[-1]))
 
     def ask_values(self, indices_K: np.ndarray) -> Sequence[Handle]:
-        """As `Residual.ask_values`."""
+        """Start copying the accumulator's values at these indices to the host."""
         return self._send(self._acc_N[self._there(indices_K)])
 
     def values(self, indices_K: np.ndarray) -> np.ndarray:
-        """What acc holds at these positions, on the host."""
+        """Return the accumulator's values at the given indices as a host array."""
         if self._asked is None:
             self.ask_values(indices_K)
         return self._answer()
 
     def take(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
-        """As `Feedback.take`."""
-        where = self._there(indices_K)
-        self._acc_N.index_add_(0, where, to_device(-sent_K, self._acc_N.device))
+        """Subtract the sent values from the accumulator, and mask their momentum if enabled."""
+        indices = self._there(indices_K)
+        self._acc_N.index_add_(0, indices, to_device(-sent_K, self._acc_N.device))
         if self._rule.masking:
-            self._next_velocity_N[where] = 0.0
+            self._next_velocity_N[indices] = 0.0
 
     def ask_total(self) -> Sequence[Handle]:
-        """As `Residual.ask_total`."""
+        """Start copying the entire accumulator to the host; return the handle."""
         self._prepare()
         self._finite = HostCopy(torch.isfinite(self._acc_N.sum()))
         return self._send(self._acc_N)
 
     def total(self) -> tuple[np.ndarray, bool]:
-        """As `Feedback.total`, on the host."""
+        """Return a host copy of the accumulator for an all-reduce, and whether it is finite."""
         if self._asked is None:
             self.ask_total()
         self._sum_N[:] = self._answer()
         return self._sum_N, self.prepare_all()
 
     def publish(self) -> None:
-        """Nothing: `total` lies where the sum is read."""
+        """Do nothing: `dense_accumulator` already returned the buffer that holds the sum."""
 
     def commit(self, *, sent_all: bool = False, kept: Sequence[slice] = ()) -> None:
-        """As `Feedback.commit`."""
+        """Make the accumulator the new residual, except in the regions `frozen`."""
         vectors = (self.residual_N, self.velocity_N)
-        before = [[vector[where].clone() for where in kept] for vector in vectors]
-        self._commit(sent_all=sent_all)
-        if self.second:
-            self.second.commit(kept)
-        for vector, parts in zip((self.residual_N, self.velocity_N), before, strict=True):
-            for where, values in zip(kept, parts, strict=True):
-                vector[where] = values[: len(vector[where])]
-        if kept:
-            self._squares = HostCopy(
-                _squared(self.residual_N) if self._watch else torch.tensor(math.nan, device="cpu")
-            )
-
-    def _commit(self, *, sent_all: bool) -> None:
+        before = [[vector[region].clone() for region in kept] for vector in vectors]
         if not self._waits:
             self.residual_N = self.residual_N[:0]
         elif sent_all or not self._rule.feedback:
@@ -169,19 +166,30 @@ class DeviceFeedback(Residual[Tensor]):
             self._squares = HostCopy(torch.zeros((), device="cpu"))
         else:
             self.residual_N = self._acc_N
-            self._squares = HostCopy(
-                _squared(self.residual_N) if self._watch else torch.tensor(math.nan, device="cpu")
-            )
+            self._measure_residual()
         if self._rule.momentum:
             self.velocity_N, self._next_velocity_N = self._next_velocity_N, self.velocity_N
+        if self.second:
+            self.second.commit(kept)
+        for vector, parts in zip((self.residual_N, self.velocity_N), before, strict=True):
+            for region, values in zip(kept, parts, strict=True):
+                vector[region] = values[: len(vector[region])]
+        if kept:
+            self._measure_residual()
+
+    def _measure_residual(self) -> None:
+        """Start copying the residual's squared norm to the host; NaN if it is not tracked."""
+        self._squares = HostCopy(
+            _squared(self.residual_N) if self._watch else torch.tensor(math.nan, device="cpu")
+        )
 
     def stored(self) -> tuple[Tensor, Tensor]:
-        """As `Feedback.stored`."""
+        """Return the residual and the velocity for a checkpoint; they may alias live memory."""
         residual_N = self.owed_N if len(self.owed_N) else torch.zeros_like(self._grad_N)
         return residual_N, self.velocity_N
 
     def load(self, residual_N: Tensor, velocity_N: Tensor | None, *, watched: bool = True) -> None:
-        """As `Feedback.load`."""
+        """Restore the residual and the velocity from a checkpoint."""
         if not self._waits and residual_N.any():
             self.residual_N = torch.zeros_like(self._grad_N)
         self.residual_N.copy_(residual_N[: len(self.residual_N)])
@@ -195,13 +203,13 @@ class DeviceFeedback(Residual[Tensor]):
         return (self._asked,)
 
     def _answer(self) -> np.ndarray:
-        """What was asked for last."""
+        """Wait for the pending device-to-host copy and return its array."""
         assert self._asked is not None
-        found: np.ndarray = self._asked.read().numpy()
-        self._asked = None
-        return found
+        copy, self._asked = self._asked, None
+        return copy.read().numpy()
 
     def _prepare(self) -> None:
+        """Compute the accumulator, residual + lr * direction, once per step."""
         if self._prepared:
             return
         self._prepared = True
@@ -212,9 +220,9 @@ class DeviceFeedback(Residual[Tensor]):
             grad.add_(self._params_N, alpha=rule.weight_decay)
         direction = grad
         if rule.momentum:
-            after = self._next_velocity_N
-            torch.add(grad, self.velocity_N, alpha=rule.momentum, out=after)
-            direction = grad.add_(after, alpha=rule.momentum) if rule.nesterov else after
+            velocity = self._next_velocity_N
+            torch.add(grad, self.velocity_N, alpha=rule.momentum, out=velocity)
+            direction = grad.add_(velocity, alpha=rule.momentum) if rule.nesterov else velocity
         if self.second:
             direction = self.second.divide(direction, grad, slice(None))
         if rule.feedback and len(self.residual_N):
@@ -227,15 +235,15 @@ class DeviceFeedback(Residual[Tensor]):
 
 
 def to_device(values: np.ndarray, device: torch.device) -> Tensor:
-    """A copy there, behind what the device is computing; the host does not wait. Local."""
+    """Copy a NumPy array to `device` on the current stream, without blocking the host. Local."""
     return host_copy(torch.from_numpy(values), device).to(device, non_blocking=True)
 
 
 def _squared(vector: Tensor) -> Tensor:
-    """() the squared length, on the vector's device."""
-    length: Tensor = torch.linalg.vector_norm(vector)
-    return length.square()
+    """Return the squared Euclidean norm as a scalar tensor on the vector's device."""
+    norm: Tensor = torch.linalg.vector_norm(vector)
+    return norm.square()
 
 
 AnyFeedback = Feedback | DeviceFeedback
-"""Error feedback, wherever the gradient lies."""
+"""Error feedback for a gradient on either the CPU or a GPU."""

@@ -1,20 +1,23 @@
-"""What the codes of `few_bits.py` stand for: d (A + B |d|), where d is a code less `MIDDLE`."""
+"""Constants of the 4-bit quantization format of `int4.py`.
+
+A code stands for the level d (A + B |d|), where d is the code minus `ZERO_CODE`.
+"""
 
 from __future__ import annotations
 
 from itertools import pairwise
 
 CHUNK = 256
-"""Entries with one scale."""
+"""Number of elements that share one scale."""
 SCALE_BYTES = 2
 CODE_BYTES = CHUNK // 2
-"""Of a chunk."""
+"""Bytes that the codes of one chunk take."""
 MIDDLE = 7
-"""The code of zero, and how many sizes there are beside it."""
+"""The code of zero, which is also the number of levels on each side of zero."""
 A, B = 0.22, 0.055
-"""Levels reach to 4.2 times the mean magnitude."""
+"""Coefficients of the levels, which reach up to 4.2 times the mean magnitude."""
 SIZES = [d * (A + B * d) for d in range(MIDDLE + 1)]
-CUTS = [(one + next_) / 2 for one, next_ in pairwise(SIZES)]
-"""Half way from one size to the next."""
+CUTS = [(low + high) / 2 for low, high in pairwise(SIZES)]
+"""Rounding thresholds, halfway between adjacent levels."""
 LEAST_SHARE = 1 / SIZES[-1]
-"""Of a chunk's largest entry: the least scale."""
+"""The smallest scale of a chunk, as a fraction of its largest magnitude."""

@@ -1,7 +1,8 @@
-"""The numba form of `few_bits.write` and `add`. Importing this module compiles it, about a second.
+"""numba kernels for 4-bit quantization, equivalent to the torch fallback in `int4.py`.
 
-Nothing is cached on disk, as in `scan_numba`. numba checks dtypes and contiguity against the
-signatures, but no index: each kernel first checks the lengths of its arguments.
+Importing this module compiles them, which takes about a second. Nothing is cached on disk (see
+`topk_select_numba.py`). numba checks dtypes and contiguity against the signatures, but no array
+bounds, so each kernel first checks the lengths of its arguments.
 """
 
 from __future__ import annotations
@@ -18,46 +19,46 @@ _MIDDLE, _A, _B = np.float32(MIDDLE), np.float32(A), np.float32(B)
 
 @njit(void(float32[::1], int16[::1], uint8[:, ::1]), nogil=True)
 def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
-    """As `few_bits.write`."""
+    """Quantize full chunks into scales and codes, and leave the rounding error in `x_N`."""
     if len(x_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
         raise ValueError(_MISMATCH)
-    words = x_N.view(np.int32)
-    sums, size, at = np.empty(CHUNK, np.float32), np.empty(CODE_BYTES, np.float32), _CUTS.copy()
-    sum_words, told = sums.view(np.int32), np.empty(1, np.float32)
-    told_words = told.view(np.int32)
+    x_bits = x_N.view(np.int32)
+    sums, size, cuts = np.empty(CHUNK, np.float32), np.empty(CODE_BYTES, np.float32), _CUTS.copy()
+    sum_bits, scale_1 = sums.view(np.int32), np.empty(1, np.float32)
+    scale_bits = scale_1.view(np.int32)
     for chunk in range(len(scales_C)):
         start = chunk * CHUNK
         count, largest = np.int32(0), np.int32(0)
         for i in range(CHUNK):
-            # Magnitudes are in order as integers too, and those compare side by side.
-            word = words[start + i] & np.int32(0x7FFFFFFF)
-            largest = max(largest, word)
-            count += np.int32(word != 0)
-            sum_words[i] = word
-        told_words[0] = largest
-        least, half = told[0] * _LEAST, CHUNK // 2
+            # Non-negative floats order like their bit patterns, and integer max vectorizes.
+            bits = x_bits[start + i] & np.int32(0x7FFFFFFF)
+            largest = max(largest, bits)
+            count += np.int32(bits != 0)
+            sum_bits[i] = bits
+        scale_bits[0] = largest
+        min_scale, half = scale_1[0] * _LEAST, CHUNK // 2
         while half:
             for i in range(half):
                 sums[i] += sums[i + half]
             half //= 2
-        told[0] = max(sums[0] / np.float32(max(count, 1)), least)
-        scales_C[chunk] = told_words[0] >> 16
-        told_words[0] &= ~0xFFFF
-        scale = told[0]
+        scale_1[0] = max(sums[0] / np.float32(max(count, 1)), min_scale)
+        scales_C[chunk] = scale_bits[0] >> 16
+        scale_bits[0] &= ~0xFFFF
+        scale = scale_1[0]
         for i in range(len(_CUTS)):
-            at[i] = scale * _CUTS[i]
+            cuts[i] = scale * _CUTS[i]
         code = codes_CB[chunk]
-        for place in range(2):
-            x = x_N[start + place * CODE_BYTES : start + (place + 1) * CODE_BYTES]
+        for nibble in range(2):
+            x = x_N[start + nibble * CODE_BYTES : start + (nibble + 1) * CODE_BYTES]
             size[:] = 0
-            for cut in at:
+            for cut in cuts:
                 for j in range(CODE_BYTES):
                     size[j] += np.float32(abs(x[j]) > cut)
             for j in range(CODE_BYTES):
                 signed = -size[j] if x[j] < 0 else size[j]
                 x[j] -= (size[j] * _B + _A) * signed * scale
                 level = np.uint8(signed + _MIDDLE)
-                if place == 0:
+                if nibble == 0:
                     code[j] = level
                 else:
                     code[j] |= np.uint8(level << 4)
@@ -65,20 +66,20 @@ def write(x_N, scales_C, codes_CB):  # type: ignore[no-untyped-def]
 
 @njit(void(float32[::1], int16[::1], uint8[:, ::1], boolean), nogil=True)
 def add(out_N, scales_C, codes_CB, to_zero):  # type: ignore[no-untyped-def]
-    """As `few_bits.add`."""
+    """Dequantize full chunks and add them to `out_N`, or overwrite it with them."""
     if len(out_N) != len(scales_C) * CHUNK or codes_CB.shape != (len(scales_C), CODE_BYTES):
         raise ValueError(_MISMATCH)
-    told = np.empty(1, np.float32)
-    told_words = told.view(np.int32)
+    scale_1 = np.empty(1, np.float32)
+    scale_bits = scale_1.view(np.int32)
     for chunk in range(len(scales_C)):
-        told_words[0] = np.int32(scales_C[chunk]) << 16
-        code, scale = codes_CB[chunk], told[0]
-        for place in range(2):
-            start = chunk * CHUNK + place * CODE_BYTES
+        scale_bits[0] = np.int32(scales_C[chunk]) << 16
+        code, scale = codes_CB[chunk], scale_1[0]
+        for nibble in range(2):
+            start = chunk * CHUNK + nibble * CODE_BYTES
             out = out_N[start : start + CODE_BYTES]
             if to_zero:
                 out[:] = 0
-            shift = np.uint8(4 * place)
+            shift = np.uint8(4 * nibble)
             for j in range(CODE_BYTES):
                 signed = np.float32((code[j] >> shift) & np.uint8(15)) - _MIDDLE
                 out[j] += (abs(signed) * _B + _A) * signed * scale

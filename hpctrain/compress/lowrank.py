@@ -1,16 +1,16 @@
-"""Matrices as two thin factors, by one power iteration per step, with a residual of what they miss.
+"""Low-rank gradient compression (PowerSGD): one power iteration per step, with error feedback.
 
-Of one matrix, with G the fresh gradient and E the residual of this rank:
+For one matrix, with G this step's gradient and E this rank's residual:
 
-    A <- G + E                     `begin`
-    P <- A orth(Q)                 `project`; the caller sums P over ranks
-    P <- orth(P);  Q_own <- A^T P  `iterate`; the caller sums a copy of Q_own over ranks: Q_sum
-    E <- A - P Q_own^T             `commit`
+    A <- G + E                         `add_residual`
+    P <- A orth(Q)                     `compute_p`; the caller all-reduces P
+    P <- orth(P);  Q_local <- A^T P    `compute_q`; the caller all-reduces a copy, Q_sum
+    E <- A - P Q_local^T               `commit_step`
     G <- P Q_sum^T
     Q <- Q_sum
 
-E and Q keep their values until `commit`, so that a refused step leaves no trace. orth is the
-orthonormal factor of Householder's QR: defined for vanishing columns too, without an epsilon.
+E and Q only change in `commit_step`, so a skipped step has no effect. orth is the orthonormal
+factor of a Householder QR decomposition, which needs no epsilon for vanishing columns.
 
 Source: Vogels, Karimireddy, Jaggi 2019 (arXiv 1905.13727), Algorithm 1. Everything is local.
 """
@@ -27,7 +27,7 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class _Matrix:
-    """Views of one matrix's part of each vector."""
+    """Views of one weight matrix's gradient, residual and factors in the flat buffers."""
 
     grad: Tensor
     residual: Tensor
@@ -38,45 +38,44 @@ class _Matrix:
 
 
 class LowRank:
-    """The factors of some matrices. Every method is local.
+    """The PowerSGD factors P and Q and the residuals of a list of gradient matrices. Local.
 
     Args:
-        grads: (rows, columns) views of the fresh gradients; overwritten.
-        ks: Columns of each matrix's factors, at most its rows and its columns.
-        p_N: Memory for all P, sum of rows times k entries.
+        grads: (rows, columns) views of the gradients; overwritten.
+        ks: The rank k of each matrix's factors, at most its number of rows and of columns.
+        p_N: Buffer for all P factors, with the sum of rows times k elements.
 
     Attributes:
-        residual_N: every E, one behind the other.
-        p_N, q_sum_N: what the caller sums over ranks, in place.
-        q_N: every Q that the next step starts from; normal random numbers of one fixed seed at
-            first, so equal on all ranks.
+        residual_N: All residuals E, concatenated.
+        p_N, q_sum_N: The buffers that the caller all-reduces in place.
+        q_N: All Q factors that the next step starts from. They are initialized with normal random
+            numbers from a fixed seed, so they are identical on all ranks.
     """
 
     def __init__(self, grads: Sequence[Tensor], ks: Sequence[int], p_N: Tensor) -> None:
         self.p_N = p_N
         self.residual_N = p_N.new_zeros(sum(grad.numel() for grad in grads))
         n_q = sum(grad.shape[1] * k for grad, k in zip(grads, ks, strict=True))
-        self.q_N = torch.randn(n_q, generator=torch.Generator().manual_seed(0), device="cpu").to(
-            p_N
-        )
+        generator = torch.Generator().manual_seed(0)
+        self.q_N = torch.randn(n_q, generator=generator, device="cpu").to(p_N)
         self.q_sum_N = p_N.new_zeros(n_q)
         self._q_own_N = p_N.new_zeros(n_q)
         self._matrices: list[_Matrix] = []
         at, at_p, at_q = 0, 0, 0
         for grad, k in zip(grads, ks, strict=True):
             rows, columns = grad.shape
-            of_q = slice(at_q, at_q + columns * k)
+            q_range = slice(at_q, at_q + columns * k)
             self._matrices.append(
                 _Matrix(
                     grad,
                     self.residual_N[at : at + grad.numel()].view(rows, columns),
                     p_N[at_p : at_p + rows * k].view(rows, k),
-                    self.q_N[of_q].view(columns, k),
-                    self._q_own_N[of_q].view(columns, k),
-                    self.q_sum_N[of_q].view(columns, k),
+                    self.q_N[q_range].view(columns, k),
+                    self._q_own_N[q_range].view(columns, k),
+                    self.q_sum_N[q_range].view(columns, k),
                 )
             )
-            at, at_p, at_q = at + grad.numel(), at_p + rows * k, of_q.stop
+            at, at_p, at_q = at + grad.numel(), at_p + rows * k, q_range.stop
 
     def begin(self) -> None:
         """Add the residual to the gradient."""
@@ -84,32 +83,30 @@ class LowRank:
             matrix.grad.add_(matrix.residual)
 
     def project(self) -> None:
-        """Fill `p_N`."""
-        for matrix, q in zip(
-            self._matrices, _orthonormal([matrix.q for matrix in self._matrices]), strict=True
-        ):
+        """Compute this rank's P factors, A orth(Q), into `p_N`."""
+        qs = _orthonormal([matrix.q for matrix in self._matrices])
+        for matrix, q in zip(self._matrices, qs, strict=True):
             torch.mm(matrix.grad, q, out=matrix.p)
 
     def iterate(self) -> None:
-        """Take the summed `p_N`, finite, and fill `q_sum_N` with this rank's part of the sum."""
-        for matrix, p in zip(
-            self._matrices, _orthonormal([matrix.p for matrix in self._matrices]), strict=True
-        ):
+        """Compute this rank's Q factors into `q_sum_N` from the all-reduced, finite `p_N`."""
+        ps = _orthonormal([matrix.p for matrix in self._matrices])
+        for matrix, p in zip(self._matrices, ps, strict=True):
             matrix.p.copy_(p)
             torch.mm(matrix.grad.T, matrix.p, out=matrix.q_own)
         self.q_sum_N.copy_(self._q_own_N)
 
     def commit(self) -> None:
-        """Take the summed `q_sum_N`: make the gradient, the residual and the next step's Q."""
+        """Compute the gradient, the residual and the next Q from the all-reduced `q_sum_N`."""
         for matrix in self._matrices:
             matrix.residual.copy_(matrix.grad).addmm_(matrix.p, matrix.q_own.T, alpha=-1.0)
             torch.mm(matrix.p, matrix.q_sum.T, out=matrix.grad)
         self.q_N.copy_(self.q_sum_N)
 
     @contextmanager
-    def kept(self, which: Sequence[int]) -> Iterator[None]:
-        """The residual and the Q of these matrices are after the block what they were before."""
-        chosen = [self._matrices[number] for number in which]
+    def kept(self, indices: Sequence[int]) -> Iterator[None]:
+        """Restore the residuals and Q factors of the given matrices when the block exits."""
+        chosen = [self._matrices[number] for number in indices]
         before = [(matrix.residual.clone(), matrix.q.clone()) for matrix in chosen]
         yield
         for matrix, (residual, q) in zip(chosen, before, strict=True):
@@ -117,29 +114,30 @@ class LowRank:
             matrix.q.copy_(q)
 
 
-def factor_columns(shape: torch.Size, most: int, min_compression_rate: float) -> int:
-    """Columns k of the factors of a parameter; 0: it is not worth it. Local.
+def factor_columns(shape: torch.Size, max_rank: int, min_compression_rate: float) -> int:
+    """Return the rank k of a parameter's factors, or 0 if it should stay dense. Local.
 
     Args:
-        shape: Of the parameter; as a matrix it has shape[0] rows.
-        most: Largest k.
-        min_compression_rate: By more than this, (rows + columns) k must be less than its entries.
+        shape: The parameter's shape; it is treated as a matrix with shape[0] rows.
+        max_rank: The largest allowed k.
+        min_compression_rate: The parameter must have more than this many times the
+            (rows + columns) k elements of its factors.
     """
     if len(shape) < 2 or shape.numel() == 0:
         return 0
     rows, columns = shape[0], shape.numel() // shape[0]
-    k = min(most, rows, columns)
+    k = min(max_rank, rows, columns)
     return k if (rows + columns) * k * min_compression_rate < rows * columns else 0
 
 
 def _orthonormal(matrices: Sequence[Tensor]) -> list[Tensor]:
-    """Orthonormal columns that span those of each matrix; one call for all of one shape."""
+    """Orthonormalize the columns of each matrix, with one batched QR per distinct shape."""
     by_shape: dict[torch.Size, list[int]] = {}
     for position, matrix in enumerate(matrices):
         by_shape.setdefault(matrix.shape, []).append(position)
-    found = list(matrices)
+    results = list(matrices)
     for positions in by_shape.values():
         columns = torch.linalg.qr(torch.stack([matrices[p] for p in positions])).Q
-        for position, own in zip(positions, columns, strict=True):
-            found[position] = own
-    return found
+        for position, basis in zip(positions, columns, strict=True):
+            results[position] = basis
+    return results

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 Kernel = Literal["auto", "numpy", "numba"]
-"""Which implementation is requested; "numpy" is the fallback, which needs no compiler."""
+"""The requested implementation; "numpy" is the fallback, which needs no compiler."""
 REMEDY = (
     "Run `pip install --upgrade numba` in the environment of every node, and leave "
     "NUMBA_DISABLE_JIT unset"
@@ -31,15 +31,15 @@ REMEDY = (
 
 @dataclass(frozen=True)
 class Operation:
-    """An operation that has a numba kernel and a fallback."""
+    """Description of an operation that has both a numba kernel and a slower fallback."""
 
     name: str
     module: str
     """The module whose import compiles the kernel."""
     min_elements: int
-    """For shorter vectors the kernel saves less than the three seconds that loading it takes."""
+    """Minimum vector length for the kernel; below it, loading (three seconds) is not repaid."""
     cost: str
-    """How much slower the fallback is, as the end of a sentence."""
+    """Text for the warning that states how much slower the fallback is."""
 
 
 # At its limit the kernel saves 0.8 ms in each step.
@@ -59,7 +59,7 @@ TOPK = Operation(
 )
 
 _fallbacks: ContextVar[dict[str, str]] = ContextVar("fallbacks")
-"""Inside `report_fallbacks`: the warning for each operation that fell back on this rank."""
+"""The warning for each operation that fell back on this rank, inside `report_fallbacks`."""
 _reported: set[str] = set()
 """The operations about which this process has warned."""
 
@@ -110,18 +110,18 @@ def report_fallbacks(comm: Communicator, *, prints: bool = True) -> Iterator[Non
         comm: The ranks that build an exchange or a synchronization method in the block.
         prints: False where rank 0 of another communicator prints the warning.
     """
-    here: dict[str, str] = {}
-    token = _fallbacks.set(here)
+    warnings: dict[str, str] = {}
+    token = _fallbacks.set(warnings)
     try:
         yield
     finally:
         _fallbacks.reset(token)
-    by_rank = comm.allgather_json(here)
+    by_rank = comm.allgather_json(warnings)
     if comm.rank != 0 or not prints:
         return
-    for name in sorted({name for found in by_rank for name in found} - _reported):
+    for name in sorted({name for failed in by_rank for name in failed} - _reported):
         _reported.add(name)
-        ranks = [rank for rank, found in enumerate(by_rank) if name in found]
+        ranks = [rank for rank, failed in enumerate(by_rank) if name in failed]
         where = "" if len(ranks) == comm.size else f" on {_some_hosts(comm, ranks)}"
         text = f"{name} runs without its fast kernel{where}, because {by_rank[ranks[0]][name]}"
         say(text)

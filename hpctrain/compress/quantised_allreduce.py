@@ -1,10 +1,11 @@
-"""Sums over ranks in few bits: each rank owns a slice, adds it up and tells all what it has become.
+"""Quantized all-reduce: a reduce-scatter followed by an all-gather, both in 4 or 16 bits.
 
-    S <- own slice, as it is, + what the others have of it, rounded, in rank order
-    S -> all, rounded
+Each rank owns one slice of the vector:
 
-Both ways carry few bits, and all ranks end with the same bits. A rank sends 2 (N-1)/N times the
-vector in few bits.
+    S <- its own slice, unrounded, + the other ranks' quantized slices, in rank order
+    S is quantized and sent to all ranks
+
+All ranks end with bitwise identical results. Each sends 2 (N-1)/N times the quantized vector.
 """
 
 from __future__ import annotations
@@ -19,90 +20,90 @@ from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, Handle
 
 _TO_OWNER, _TO_ALL = range(2)
-"""Tags."""
+"""Message tags of the two phases."""
 
 
-def allreduce(comm: Communicator, code: FourBits | Bfloat16, vector_N: Tensor) -> None:
-    """Collective. In place: the sum over ranks; what rounding loses is lost.
+def allreduce(comm: Communicator, codec: FourBits | Bfloat16, vector_N: Tensor) -> None:
+    """All-reduce a host vector in place in quantized form, without error feedback. Collective.
 
-    inf or NaN in a rank's vector is heard by all. `vector_N` is on the host.
+    An inf or NaN on any rank reaches all ranks.
     """
     if comm.size == 1 or not len(vector_N):
         return
     slices = cut(vector_N, comm.size)
-    for handle in to_owner(comm, code, slices):
+    for handle in to_owner(comm, codec, slices):
         handle.wait()
-    told = [np.empty(code.message_bytes(len(part)), np.uint8) for part in slices]
-    tell(comm, code, slices, told).wait()
-    for message, part in zip(told, slices, strict=True):
-        code.add(message, part, to_zero=True)
+    messages = [np.empty(codec.message_bytes(len(part)), np.uint8) for part in slices]
+    tell(comm, codec, slices, messages).wait()
+    for message, part in zip(messages, slices, strict=True):
+        codec.add(message, part, to_zero=True)
 
 
 def to_owner(
-    comm: Communicator, code: FourBits | Bfloat16, slices: Sequence[Tensor]
+    comm: Communicator, codec: FourBits | Bfloat16, slices: Sequence[Tensor]
 ) -> Iterator[Handle]:
-    """Collective. Add what the others have of this rank's slice to it.
+    """Send each slice to its owner in quantized form, and sum this rank's slice. Collective.
 
-    In the others stays what rounding has lost of them.
+    Yields a handle to wait on. The other slices are left holding their rounding errors.
     """
-    mine = comm.rank
-    leaving = [np.empty(code.message_bytes(len(part)), np.uint8) for part in slices]
-    arriving = [np.empty_like(leaving[mine]) for _ in slices]
-    for owner, message in enumerate(leaving):
-        if owner != mine:
-            code.write(slices[owner], message)
-    yield _swap(comm, _TO_OWNER, leaving, arriving)
-    for source, message in enumerate(arriving):
-        if source != mine:
-            code.add(message, slices[mine])
+    rank = comm.rank
+    outgoing = [np.empty(codec.message_bytes(len(part)), np.uint8) for part in slices]
+    incoming = [np.empty_like(outgoing[rank]) for _ in slices]
+    for owner, message in enumerate(outgoing):
+        if owner != rank:
+            codec.write(slices[owner], message)
+    yield _swap(comm, _TO_OWNER, outgoing, incoming)
+    for source, message in enumerate(incoming):
+        if source != rank:
+            codec.add(message, slices[rank])
 
 
 def tell(
     comm: Communicator,
-    code: FourBits | Bfloat16,
+    codec: FourBits | Bfloat16,
     slices: Sequence[Tensor],
-    told: Sequence[np.ndarray],
+    messages: Sequence[np.ndarray],
 ) -> Handle:
-    """Collective. `told` becomes what each owner says of its slice.
+    """Quantize this rank's slice, and start all-gathering it into `messages`. Collective.
 
-    In this rank's own slice stays what that does not say.
+    This rank's slice is left holding its rounding error.
     """
-    code.write(slices[comm.rank], told[comm.rank])
-    return _swap(comm, _TO_ALL, [told[comm.rank]] * comm.size, told)
+    codec.write(slices[comm.rank], messages[comm.rank])
+    return _swap(comm, _TO_ALL, [messages[comm.rank]] * comm.size, messages)
 
 
 def cut(vector_N: Tensor, count: int) -> list[Tensor]:
-    """The slices of a vector, by owner. Local."""
+    """Split a vector into `count` nearly equal views, one per owning rank. Local."""
     bounds = (shard_bounds(len(vector_N), owner, count) for owner in range(count))
     return list(vector_N.split_with_sizes([stop - start for start, stop in bounds]))
 
 
 class HandleGroup:
-    """Several communications as one."""
+    """A handle that completes when all of several non-blocking operations have completed."""
 
     def __init__(self, handles: list[Handle]) -> None:
         self._left = handles
 
     def test(self) -> bool:
-        """True once all are complete."""
-        while self._left and self._left[-1].test():  # asking one moves all on
+        """Return True if all operations have completed, without blocking."""
+        while self._left and self._left[-1].test():  # testing one request progresses all
             self._left.pop()
         return not self._left
 
     def wait(self) -> None:
-        """Block until all are complete."""
+        """Block until all operations have completed."""
         for handle in self._left:
             handle.wait()
         self._left = []
 
 
 def _swap(
-    comm: Communicator, tag: int, leaving: Sequence[np.ndarray], arriving: Sequence[np.ndarray]
+    comm: Communicator, tag: int, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]
 ) -> Handle:
-    """Collective. `leaving[r]` goes to rank r; `arriving[r]` takes what rank r sends here."""
+    """Start sending `outgoing[r]` to each rank r and receiving `incoming[r]`. Collective."""
     handles: list[Handle] = []
     for step in range(1, comm.size):
         source, dest = (comm.rank - step) % comm.size, (comm.rank + step) % comm.size
-        handles.append(comm.irecv(arriving[source], source, tag))
-        handles.append(comm.isend(leaving[dest], dest, tag))
+        handles.append(comm.irecv(incoming[source], source, tag))
+        handles.append(comm.isend(outgoing[dest], dest, tag))
     return HandleGroup(handles)

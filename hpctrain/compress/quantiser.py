@@ -1,21 +1,21 @@
-"""Vectors as few bits per entry and one scale per chunk.
+"""Sign and QSGD quantization: 1 to 8 bits per element, with one scale per chunk.
 
     x ~ scale * level       level: an integer of magnitude at most s, one of 2^bits codes
 
     "sign", 1 bit: level = +1 or -1 (a zero counts as +1), scale = mean |x| of the chunk.
     "qsgd", b bits: s = 2^(b-1) - 1; level = sign(x) floor(s |x| / max|x| + u), u uniform in [0, 1).
         Unbiased: scale = max|x| / s, so that the expectation is x.
-        Otherwise: scale = <x, level> / <level, level>, the best one for the drawn levels: what is
-        left of x is then never longer than x, which error feedback needs (an unbiased level of few
-        bits can leave more than it takes away, and residuals would grow without bound).
+        Otherwise: scale = <x, level> / <level, level>, the least-squares scale of the sampled
+        levels. The error then never has a larger norm than x, which error feedback requires
+        (with few bits the unbiased error can exceed x, and residuals would grow without bound).
 
-The mean magnitude is the best scale of signs in the same sense. A message holds the scales of all
-chunks (float32), then the codes; within a block of chunks, code j of a byte belongs to the j-th
-stretch of entries. Reading is exact arithmetic entry by entry: all machines read the same bits.
+The mean magnitude is the least-squares scale for signs. A message holds the scales of all chunks
+(float32), then the codes; within a block of chunks, code j of a byte belongs to the j-th run of
+elements. Decoding is exact, element by element, so all machines decode identical bits.
 
-Source: signs by Karimireddy, Rebjock, Stich, Jaggi 2019 (arXiv 1901.09847, Algorithm 1); levels by
-Alistarh et al. 2017 (QSGD, arXiv 1610.02132), with the largest magnitude of a chunk as its norm
-and plain codes instead of Elias codes, as in the authors' experiments. Everything is local.
+Source: signs from Karimireddy, Rebjock, Stich, Jaggi 2019 (arXiv 1901.09847, Algorithm 1); levels
+from Alistarh et al. 2017 (QSGD, arXiv 1610.02132), with a chunk's largest magnitude as its norm and
+fixed-width codes instead of Elias codes, as in the authors' experiments. Everything is local.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ _BLOCK_ENTRIES = 1 << 16
 
 @dataclass(frozen=True)
 class Quantiser:
-    """How `n` entries are written.
+    """Encoder and decoder for sign or QSGD quantization of a vector of `n` elements.
 
     Args:
-        n: Entries of the vector.
-        scheme: How levels are chosen.
-        bits: Per entry; 1 for signs, else 2, 4 or 8.
-        chunk: Entries with one scale, a multiple of 32.
-        unbiased: With "qsgd": see above.
+        n: Length of the vector.
+        scheme: "sign" or "qsgd".
+        bits: Bits per element; 1 for "sign", else 2, 4 or 8.
+        chunk: Number of elements that share a scale, a multiple of 32.
+        unbiased: With "qsgd", use the unbiased scale instead of the least-squares one.
     """
 
     n: int
@@ -50,45 +50,45 @@ class Quantiser:
 
     @property
     def n_chunks(self) -> int:
-        """Scales; the last chunk may be shorter."""
+        """Number of chunks, and so of scales; the last chunk may be shorter."""
         return -(-self.n // self.chunk)
 
     @property
     def padded(self) -> int:
-        """Entries of whole chunks: the length of what is written and read."""
+        """Length of the vector rounded up to full chunks, as it is encoded and decoded."""
         return self.n_chunks * self.chunk
 
     @property
     def message_bytes(self) -> int:
-        """Bytes of a message: 4 per chunk, and `bits` / 8 per entry of whole chunks."""
+        """Size of a message in bytes: 4 per chunk, and `bits` / 8 per padded element."""
         return 4 * self.n_chunks + self.padded * self.bits // 8
 
     @property
     def top(self) -> int:
-        """The largest level, s."""
+        """The largest quantization level, s."""
         return 1 if self.bits == 1 else 2 ** (self.bits - 1) - 1
 
     def blocks(self) -> list[range]:
-        """Chunks of each block; a block fits the cache."""
+        """Split the chunk indices into blocks that fit in the CPU cache."""
         step = max(1, _BLOCK_ENTRIES // self.chunk)
         starts = range(0, self.n_chunks, step)
         return [range(start, min(start + step, self.n_chunks)) for start in starts]
 
     def entries(self, chunks: range) -> slice:
-        """The entries of a block."""
+        """Return the slice of vector elements that a range of chunks covers."""
         return slice(chunks.start * self.chunk, chunks.stop * self.chunk)
 
     def scales(self, message: np.ndarray) -> np.ndarray:
-        """The scales of a message, aliasing it."""
+        """Return a float32 view of the per-chunk scales in a message."""
         return message[: 4 * self.n_chunks].view(np.float32)
 
-    def write(self, x_N: np.ndarray, message: np.ndarray, random: np.random.Generator) -> None:
-        """Fill `message`.
+    def write(self, x_N: np.ndarray, message: np.ndarray, rng: np.random.Generator) -> None:
+        """Quantize a vector into `message`.
 
         Args:
-            x_N: float32, `padded` entries, finite; those beyond `n` are 0.
-            message: uint8, `message_bytes`.
-            random: Draws the u of "qsgd", `padded` of them.
+            x_N: float32, `padded_length` elements, finite; those beyond `n` are 0.
+            message: uint8, `message_bytes` long.
+            rng: Generates the `padded_length` uniform numbers of "qsgd".
         """
         scales = self.scales(message)
         for chunks in self.blocks():
@@ -96,17 +96,17 @@ class Quantiser:
             if self.scheme == "sign":
                 codes, scale_C = self._signs(x_CK, chunks)
             else:
-                codes, scale_C = self._levels(x_CK, random)
+                codes, scale_C = self._levels(x_CK, rng)
             scales[chunks.start : chunks.stop] = scale_C
             self._pack(codes, self._codes(message, chunks))
 
     def read(self, message: np.ndarray, chunks: range, out_N: np.ndarray) -> None:
-        """The entries of one block as everybody reads them.
+        """Decode one block of a quantized message into `out_N`.
 
         Args:
-            message: As `write` filled it.
-            chunks: One of `blocks`.
-            out_N: float32, for this block's entries; those beyond `n` become 0.
+            message: A message from `encode`.
+            chunks: One of the ranges from `chunk_blocks`.
+            out_N: float32 buffer for the block's elements; those beyond `n` become 0.
         """
         packed = self._codes(message, chunks)
         shift = -1 if self.bits == 1 else -self.top
@@ -121,18 +121,18 @@ class Quantiser:
         out_N[max(0, self.n - chunks.start * self.chunk) :] = 0.0
 
     def add_up(
-        self, messages: np.ndarray, total_N: np.ndarray, own: int, acc_N: np.ndarray
+        self, messages: np.ndarray, total_N: np.ndarray, local_rank: int, acc_N: np.ndarray
     ) -> bool:
-        """Sum what all ranks wrote, in rank order, and take what one wrote off its accumulator.
+        """Sum all ranks' messages in rank order, and subtract this rank's from its accumulator.
 
         Args:
             messages: (ranks, `message_bytes`).
-            total_N: float32, `padded` entries; becomes the sum.
-            own: Row of the message whose entries are taken off.
-            acc_N: float32, `padded` entries: what that message was written from.
+            total_N: float32, `padded_length` elements; receives the sum.
+            local_rank: The row of this rank's message.
+            acc_N: float32, `padded_length` elements; the vector that this rank encoded.
 
         Returns:
-            Whether no entry can leave the range of float32; else nothing was done.
+            False if the sum could overflow float32; then nothing was changed.
         """
         bound_C = np.zeros(self.n_chunks)
         for message in messages:
@@ -146,7 +146,7 @@ class Quantiser:
             for rank, message in enumerate(messages):
                 self.read(message, chunks, read_N)
                 total_N[where] += read_N
-                if rank == own:
+                if rank == local_rank:
                     acc_N[where] -= read_N
         return True
 
@@ -154,18 +154,16 @@ class Quantiser:
         counts = np.full(len(x_CK), self.chunk, np.float32)
         if chunks.stop == self.n_chunks:
             counts[-1] = self.n - (self.n_chunks - 1) * self.chunk
-        with np.errstate(over="ignore"):  # an infinite scale is seen by every reader
+        with np.errstate(over="ignore"):  # every receiver detects an infinite scale
             scale_C = np.abs(x_CK).sum(axis=1) / counts
         return (x_CK >= 0).view(np.uint8), scale_C
 
-    def _levels(
-        self, x_CK: np.ndarray, random: np.random.Generator
-    ) -> tuple[np.ndarray, np.ndarray]:
+    def _levels(self, x_CK: np.ndarray, rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
         magnitude_CK = np.abs(x_CK)
         norm_C = magnitude_CK.max(axis=1)
         magnitude_CK /= np.where(norm_C > 0, norm_C, np.float32(1))[:, None]
         magnitude_CK *= np.float32(self.top)
-        level_CK = random.random(x_CK.shape, np.float32)
+        level_CK = rng.random(x_CK.shape, np.float32)
         level_CK += magnitude_CK
         # The sum may round up to the next integer.
         np.minimum(np.floor(level_CK, out=level_CK), np.float32(self.top), out=level_CK)
@@ -179,7 +177,7 @@ class Quantiser:
         return level_CK.astype(np.uint8), scale_C
 
     def _codes(self, message: np.ndarray, chunks: range) -> np.ndarray:
-        """The bytes of a block's codes, aliasing the message."""
+        """Return a view of the bytes that hold one block's codes in a message."""
         entries = self.entries(chunks)
         packed = message[4 * self.n_chunks :]
         return packed[entries.start * self.bits // 8 : entries.stop * self.bits // 8]

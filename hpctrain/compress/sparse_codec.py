@@ -1,22 +1,22 @@
-"""Writes picked entries into messages of constant size, and reads them back with every check.
+"""Encodes sparse (index, value) pairs into fixed-size messages, and validates and decodes them.
 
-A slot is one message, or one rank's part of a collective one: a header of 32 bytes and room for
-`capacity` entries of a vector of `n`. Codings:
+A slot is one message, or one rank's part of a collective: a 32-byte header and space for `capacity`
+elements of a vector of length `n`. The encodings are:
 
-    index "uint32"    4 bytes an entry
-    index "block16"   2 bytes an entry, its offset in a block of 65,536, and 4 bytes per block: how
-                      many entries lie in it; indices must ascend
-    index "none"      0 bytes; the reader knows the positions
+    index "uint32"    4 bytes per element
+    index "block16"   2 bytes per element, its offset in a block of 65,536, plus 4 bytes per block
+                      for its number of elements; indices must ascend
+    index "none"      0 bytes; the receiver knows the indices
     value "float32"   4 bytes
-    value "float16"   2 bytes; scaled by a power of two so that the largest fills its range, which
-                      keeps 11 bits of every value within 2^-14 of the largest
-    value "bfloat16"  2 bytes, 8 bits of every value
-    value "sign"      1 bit; the magnitude is the mean of all, once per slot (Khirirat et al. 2020,
-                      arXiv 2003.06377: sparsification with quantisation, at its best step size)
+    value "float16"   2 bytes; scaled by a power of two so that the largest value fills the range,
+                      which keeps 11 bits of every value down to 2^-14 of the largest
+    value "bfloat16"  2 bytes, 8 significant bits
+    value "sign"      1 bit; the mean magnitude is sent once per slot (Khirirat et al. 2020,
+                      arXiv 2003.06377: sparsification with quantization, at its optimal scale)
+    value "none"      0 bytes; indices only
 
-    value "none"      0 bytes; positions only
-
-`write` returns what the reader will see, so that the writer can keep the rounding error.
+`encode` returns the values as the receiver will decode them, so that the sender can keep the
+rounding error in its residual.
 """
 
 from __future__ import annotations
@@ -35,47 +35,41 @@ ValueCoding = Literal["float32", "float16", "bfloat16", "sign", "none"]
 HEADER_BYTES = 32
 _STEP, _BUCKET, _COUNT, _CHECKSUM, _FINITE, _WANTED, _SCALE, _NORM = range(8)
 _BLOCK_BITS = 16
-_VALUE_BITS: dict[ValueCoding, int] = {
-    "float32": 32,
-    "float16": 16,
-    "bfloat16": 16,
-    "sign": 1,
-    "none": 0,
-}
-_INDEX_BYTES: dict[IndexCoding, int] = {"uint32": 4, "block16": 2, "none": 0}
+_VALUE_BITS = {"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "none": 0}
+_INDEX_BYTES = {"uint32": 4, "block16": 2, "none": 0}
 
 
 class WireError(Exception):
-    """A slot does not hold what it must: ranks out of step, or damaged bytes."""
+    """A received sparse message is corrupt, or belongs to another step or bucket."""
 
 
 @dataclass(frozen=True)
 class Coding:
-    """How entries are written."""
+    """The wire formats of the indices and the values in a sparse message."""
 
     index: IndexCoding = "block16"
     value: ValueCoding = "float16"
 
     def slot_bytes(self, n: int, capacity: int) -> int:
-        """Bytes of a slot for up to `capacity` entries of a vector of `n`, a multiple of 8."""
+        """Return the message size for up to `capacity` of `n` elements, a multiple of 8 bytes."""
         return HEADER_BYTES + sum(_padded(part) for part in self._parts(n, capacity))
 
     @property
     def index_bytes(self) -> int:
-        """Bytes of a position."""
+        """Bytes per encoded index."""
         return _INDEX_BYTES[self.index]
 
     @property
     def value_bits(self) -> int:
-        """Bits of a value."""
+        """Bits per encoded value."""
         return _VALUE_BITS[self.value]
 
     def entry_bytes(self) -> float:
-        """Bytes of one more entry, as formulas count them."""
+        """Return the bytes of one (index, value) pair, without headers and padding."""
         return self.index_bytes + self.value_bits / 8
 
     def _parts(self, n: int, capacity: int) -> tuple[int, int, int]:
-        """Bytes of the block counts, the indices and the values."""
+        """Return the sizes in bytes of a message's block counts, indices and values."""
         values = -(-capacity * _VALUE_BITS[self.value] // 8)
         counts = 4 * _n_blocks(n) if self.index == "block16" else 0
         return counts, _INDEX_BYTES[self.index] * capacity, values
@@ -83,24 +77,24 @@ class Coding:
 
 @dataclass(frozen=True)
 class Header:
-    """What a slot says beside its entries."""
+    """Metadata that a sparse message carries in addition to its indices and values."""
 
     finite: bool = True
-    """Whether all that the sender (and those it speaks for) saw was finite."""
+    """False if the sender, or a rank whose data it forwards, saw inf or NaN."""
     residual_sq: float = 0.0
-    """Sum of squares of the sender's residual."""
+    """Squared norm of the sender's residual."""
     wanted: int = 0
-    """How many entries the sender would like to send next."""
+    """Number of elements that the sender proposes to send in the next step."""
 
 
 class Slot:
-    """One slot in `memory`.
+    """A view of a byte buffer that encodes and decodes one fixed-size sparse message.
 
     Args:
-        memory: uint8, at least `coding.slot_bytes(n, capacity)`, aligned to 8 bytes.
-        n: Length of the vector.
-        capacity: Most entries.
-        coding: How they are written.
+        memory: uint8, at least `coding.slot_bytes(n, capacity)` long, aligned to 8 bytes.
+        n: Length of the dense vector.
+        capacity: Maximum number of elements in the message.
+        coding: The wire formats of indices and values.
     """
 
     def __init__(self, memory: np.ndarray, n: int, capacity: int, coding: Coding) -> None:
@@ -112,30 +106,30 @@ class Slot:
         self._body = body.view(np.uint32)
         self._counts = body[:counts].view(np.uint32)
         start = _padded(counts)
-        stored = np.uint32 if coding.index == "uint32" else np.uint16
-        self._indices = body[start : start + indices].view(stored)
+        index_dtype = np.uint32 if coding.index == "uint32" else np.uint16
+        self._indices = body[start : start + indices].view(index_dtype)
         start += _padded(indices)
         self._values = body[start : start + values]
 
-    def write(self, step: int, bucket: int, picked: Picked, header: Header) -> np.ndarray:
-        """Write up to `capacity` entries; the rest of the slot is left as it is. Local.
+    def write(self, step: int, bucket: int, entries: Picked, header: Header) -> np.ndarray:
+        """Encode up to `capacity` elements and the header; unused bytes are unchanged. Local.
 
         Returns:
-            (K,) float32: the values as `read` will give them.
+            (K,) float32: the values as the receiver will decode them.
         """
-        count = len(picked.indices_K) if self.coding.index != "none" else len(picked.values_K)
+        count = len(entries.indices_K) if self.coding.index != "none" else len(entries.values_K)
         if count > self.capacity:
             raise ValueError(f"{count} entries do not fit a slot of {self.capacity}")
         if self.coding.index == "uint32":
-            self._indices[:count] = picked.indices_K
+            self._indices[:count] = entries.indices_K
         elif self.coding.index == "block16":
             edges = np.arange(1, len(self._counts) + 1, dtype=np.int64) << _BLOCK_BITS
-            ends = np.searchsorted(picked.indices_K, edges)
+            ends = np.searchsorted(entries.indices_K, edges)
             self._counts[:] = np.diff(ends, prepend=0)
-            np.copyto(self._indices[:count], picked.indices_K, casting="unsafe")
-        scale, sent = 1.0, picked.values_K
+            np.copyto(self._indices[:count], entries.indices_K, casting="unsafe")
+        scale, sent = 1.0, entries.values_K
         if header.finite and self.coding.value != "none":
-            scale, sent = self._write_values(picked.values_K)
+            scale, sent = self._write_values(entries.values_K)
         self._words[_STEP] = step & 0xFFFFFFFF
         self._words[_BUCKET] = bucket
         self._words[_COUNT] = count
@@ -147,16 +141,16 @@ class Slot:
         return sent
 
     def header(self, step: int, bucket: int) -> Header:
-        """Check the whole slot; what it says beside its entries. Local.
+        """Validate the message's step, bucket and checksum, and return its header. Local.
 
         Raises:
-            WireError: the slot is of another step or bucket, or its bytes are damaged.
+            WireError: the message belongs to another step or bucket, or is corrupt.
         """
         count = int(self._words[_COUNT])
-        stated = (int(self._words[_STEP]), int(self._words[_BUCKET]))
-        if stated != (step & 0xFFFFFFFF, bucket):
+        received = (int(self._words[_STEP]), int(self._words[_BUCKET]))
+        if received != (step & 0xFFFFFFFF, bucket):
             raise WireError(
-                f"a message of step {stated[0]}, bucket {stated[1]} arrived where step {step}, "
+                f"a message of step {received[0]}, bucket {received[1]} arrived where step {step}, "
                 f"bucket {bucket} was expected: the ranks are out of step"
             )
         if count > self.capacity or int(self._words[_CHECKSUM]) != self._checksum():
@@ -169,10 +163,10 @@ class Slot:
         )
 
     def read(self, step: int, bucket: int) -> tuple[Header, np.ndarray, np.ndarray]:
-        """Check the slot; its header, indices (int64) and values (float32). Local.
+        """Validate the message; return its header, int64 indices and float32 values. Local.
 
         Raises:
-            WireError: as of `header`.
+            WireError: the message belongs to another step or bucket, or is corrupt.
         """
         header, count = self.header(step, bucket), int(self._words[_COUNT])
         indices = self._indices[: count if self.coding.index != "none" else 0].astype(np.int64)
@@ -182,7 +176,7 @@ class Slot:
         return header, indices, self._read_values(count)
 
     def _write_values(self, values_K: np.ndarray) -> tuple[float, np.ndarray]:
-        """Store the values; their scale, and the values as they will be read."""
+        """Encode the values, and return their scale and the values as they will be decoded."""
         count, coding = len(values_K), self.coding.value
         scale = 1.0
         if coding == "float32":
@@ -193,10 +187,10 @@ class Slot:
             self._values[: len(packed)] = packed
         elif coding == "float16":
             largest = float(np.abs(values_K).max()) if count else 0.0
-            # Of a power of two, so that scaling rounds nothing; 2^15 stays below float16's 65504.
+            # A power of two scales without rounding; 2^15 stays below float16's maximum, 65504.
             scale = 2.0 ** (np.frexp(largest)[1] - 15) if largest else 1.0
             scale = min(max(scale, 2.0**-120), 2.0**120)
-            # torch, here and below, because it converts ten times faster than NumPy.
+            # torch converts to and from half precision ten times faster than NumPy.
             scaled = torch.from_numpy(values_K * np.float32(1.0 / scale))
             torch.from_numpy(self._values[: 2 * count].view(np.float16)).copy_(scaled)
         else:
@@ -221,14 +215,14 @@ class Slot:
             values = halves.float().numpy()
             values *= scale
         else:
-            words = self._values[: 2 * count].view(np.uint16).astype(np.uint32)
-            values = (words << np.uint32(16)).view(np.float32)
+            bits = self._values[: 2 * count].view(np.uint16).astype(np.uint32)
+            values = (bits << np.uint32(16)).view(np.float32)
         return values
 
     def _checksum(self) -> int:
-        """Sum modulo 2^32 of the body's words and the header's words but itself."""
-        words = int(self._words.sum(dtype=np.uint64)) - int(self._words[_CHECKSUM])
-        return (words + int(self._body.sum(dtype=np.uint32))) & 0xFFFFFFFF
+        """Sum all 32-bit words of the message except the checksum field, modulo 2^32."""
+        header_sum = int(self._words.sum(dtype=np.uint64)) - int(self._words[_CHECKSUM])
+        return (header_sum + int(self._body.sum(dtype=np.uint32))) & 0xFFFFFFFF
 
 
 def _n_blocks(n: int) -> int:

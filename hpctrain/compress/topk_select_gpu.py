@@ -1,16 +1,16 @@
-"""Picks entries on a GPU without waiting for it: every size is known before the data are.
+"""Approximate top-k selection on a GPU, with static shapes so that the host never synchronizes.
 
     t <- the (k (1 + margin) m / n)-th largest of m sampled magnitudes, a tensor on the device
-    candidates <- the first `capacity` positions whose magnitude is not <= t
-    picked <- the k candidates of largest magnitude, in ascending order of position
+    candidates <- the first `capacity` indices whose magnitude is not <= t
+    selected <- the k candidates of largest magnitude, in ascending order of index
 
-The host never reads a number back, so the picked entries follow the gradient on the stream and only
-they cross to the host, in one copy of 8 k bytes. Where the sampled threshold misses (fewer than k
-candidates, or more than `capacity`), fewer or other entries are picked than the exact top k; a pick
-that is short is filled up with entries of value 0, which change nothing. `select` is exact; this is
-not, and k is an upper bound of what is sent.
+The host reads nothing back, so the selection is queued right after the gradient on the stream, and
+only its result is copied to the host, in one copy of 8 k bytes. If the sampled threshold misses
+(fewer than k candidates, or more than `capacity`), the selection differs from the exact top k. A
+short selection is padded with elements of value 0, which have no effect, so k is an upper bound on
+what is sent.
 
-Works on any torch device; on the host `select` is several times faster.
+This works on any torch device. On the CPU, `topk_select.py` is exact and several times faster.
 """
 
 from __future__ import annotations
@@ -28,49 +28,51 @@ _SAMPLES = 1 << 16
 
 @dataclass(frozen=True)
 class DevicePicked:
-    """Entries of a vector, on its device."""
+    """Selected elements of a vector, as index and value tensors on the vector's device."""
 
     indices_K: Tensor
-    """int64, ascending."""
+    """(K,) int64 indices, ascending."""
     values_K: Tensor
-    """Of the vector's dtype."""
+    """(K,) values in the vector's dtype."""
     finite: Tensor
-    """(), bool: whether the vector holds neither inf nor NaN."""
+    """Scalar bool tensor: True if the vector contains neither inf nor NaN."""
 
 
 def _first_positions(mask_N: Tensor, capacity: int) -> Tensor:
-    """(capacity,) positions of the first true entries, ascending; N where there are fewer."""
+    """Return the first `capacity` indices of true elements, ascending and padded with N."""
     if mask_N.device.type == "cpu" or _HAS_KERNEL:
-        found = torch.nonzero_static(mask_N, size=capacity, fill_value=len(mask_N))
-        return found.squeeze(1)
+        return torch.nonzero_static(mask_N, size=capacity, fill_value=len(mask_N)).squeeze(1)
     return positions_by_counting(mask_N, capacity)
 
 
 def positions_by_counting(mask_N: Tensor, capacity: int) -> Tensor:
-    """The same by a running count, in several passes more. Local, without synchronisation."""
+    """Emulate `torch.nonzero_static` with a cumulative sum, without a host sync. Local.
+
+    It returns the first `capacity` indices of true elements, padded with N, in several more passes.
+    """
     n = len(mask_N)
-    # What is beyond the capacity, or false, goes to a place behind it.
-    place = torch.where(mask_N, mask_N.cumsum(0) - 1, capacity).clamp_(max=capacity)
-    found = torch.full((capacity + 1,), n, device=mask_N.device)
-    return found.scatter_(0, place, torch.arange(n, device=mask_N.device))[:capacity]
+    # False elements and those beyond the capacity go to one extra slot, which is dropped.
+    slot = torch.where(mask_N, mask_N.cumsum(0) - 1, capacity).clamp_(max=capacity)
+    indices = torch.full((capacity + 1,), n, device=mask_N.device)
+    return indices.scatter_(0, slot, torch.arange(n, device=mask_N.device))[:capacity]
 
 
 _HAS_KERNEL = torch_compat.has_cuda_kernel("aten::nonzero_static")
-"""torch 2.4 and 2.5 have none."""
+"""True if `torch.nonzero_static` has a CUDA kernel; torch 2.4 and 2.5 have none."""
 
 
 def pick_on_device(x_N: Tensor, k: int, step: int = 0) -> DevicePicked:
-    """About the k entries of `x_N` (N,) of largest magnitude. Local, without synchronisation.
+    """Select about the k elements of largest magnitude, without a host sync. Local.
 
     Args:
-        x_N: The vector.
-        k: Entries to pick, at most N.
-        step: The sample starts elsewhere at each.
+        x_N: (N,) the vector.
+        k: Number of elements to select, at most N.
+        step: Determines the offset of the threshold sample, so that it varies between steps.
     """
     n = len(x_N)
     if k == 0 or n == 0:
-        nowhere = torch.empty(0, dtype=torch.int64, device=x_N.device)
-        return DevicePicked(nowhere, x_N[:0], torch.isfinite(x_N).all())
+        no_indices = torch.empty(0, dtype=torch.int64, device=x_N.device)
+        return DevicePicked(no_indices, x_N[:0], torch.isfinite(x_N).all())
     magnitudes = x_N.abs()
     capacity = min(n, 2 * k + 64)
     if capacity == n:
@@ -79,18 +81,18 @@ def pick_on_device(x_N: Tensor, k: int, step: int = 0) -> DevicePicked:
     else:
         stride = max(1, k // _HITS, n // _SAMPLES) | 1
         sample = magnitudes[step * 7919 % stride :: stride]
-        wanted = k / stride
-        wanted = min(len(sample), int(wanted + 3.0 * wanted**0.5 + 1.0))
-        threshold = torch.topk(sample, wanted, sorted=True).values[-1]
-        # Not "greater": an inf or NaN is a candidate, and is seen.
-        found = _first_positions(~(magnitudes <= threshold), capacity)
-        filled = found < n
-        candidates = torch.where(filled, found, 0)
+        hits = k / stride
+        hits = min(len(sample), int(hits + 3.0 * hits**0.5 + 1.0))
+        threshold = torch.topk(sample, hits, sorted=True).values[-1]
+        # Negate `<=` instead of testing `>`, so that inf and NaN are selected and detected.
+        above = _first_positions(~(magnitudes <= threshold), capacity)
+        filled = above < n
+        candidates = torch.where(filled, above, 0)
         sizes = torch.where(filled, magnitudes[candidates], -1.0)
     order = torch.topk(sizes, k, sorted=False).indices
-    real = sizes[order] >= 0
-    # Entries that only fill up stand at distinct positions too, with value 0.
-    indices = torch.where(real, candidates[order], torch.arange(k, device=x_N.device))
-    values = torch.where(real, x_N[indices], 0.0)
-    indices, turn = torch.sort(indices)
-    return DevicePicked(indices, values[turn], torch.isfinite(magnitudes.sum()))
+    valid = sizes[order] >= 0
+    # Padding elements get distinct indices too, with value 0.
+    indices = torch.where(valid, candidates[order], torch.arange(k, device=x_N.device))
+    values = torch.where(valid, x_N[indices], 0.0)
+    indices, permutation = torch.sort(indices)
+    return DevicePicked(indices, values[permutation], torch.isfinite(magnitudes.sum()))

@@ -1,7 +1,7 @@
-"""The numba form of `select.Scan`. Importing this module compiles it, about a second of one core.
+"""numba kernel for the threshold scan of top-k selection (`topk_select.py`).
 
-Nothing is cached on disk: ranks that start together would write the same files, and containers
-are read-only.
+Importing this module compiles it, which takes about a second on one core. Nothing is cached on
+disk: ranks that start together would write the same files, and containers are read-only.
 """
 
 from __future__ import annotations
@@ -13,37 +13,40 @@ _WORD = 8
 
 
 @njit(int64(float32[::1], float32, uint8[::1], uint64[::1], int64[::1]), nogil=True)
-def _scan(block_B, threshold, mask, words, found):  # type: ignore[no-untyped-def]
-    """Positions of what exceeds `threshold` go to `found`; how many. `words` views `mask`."""
-    # numba checks dtypes and contiguity against the signature, but no index.
-    if not len(block_B) <= len(mask) == len(words) * _WORD < len(found):
+def _scan(block_B, threshold, mask, mask_u64, indices):  # type: ignore[no-untyped-def]
+    """Write the indices of magnitudes above `threshold` to `indices`; return their count.
+
+    `mask_u64` is a view of the scratch buffer `mask`, which tests eight elements at once.
+    """
+    # numba checks dtypes and contiguity against the signature, but no array bounds.
+    if not len(block_B) <= len(mask) == len(mask_u64) * _WORD < len(indices):
         raise ValueError("the block is longer than the scan's buffers")
     n = uintp(len(block_B))
     for i in range(n):
-        # Not "greater": a NaN is neither, and must not pass unseen.
+        # Negate `<=` instead of testing `>`, so that a NaN is selected and detected.
         mask[i] = not abs(block_B[i]) <= threshold
     n_words = (n + uintp(_WORD - 1)) // uintp(_WORD)
     for i in range(n, n_words * uintp(_WORD)):
         mask[i] = 0
     count = uintp(0)
     for word in range(n_words):
-        if words[word]:
-            # Every position is written and those that count stay: cheaper than eight branches.
+        if mask_u64[word]:
+            # Write every index, but advance only on a hit: cheaper than eight branches.
             for i in range(word * uintp(_WORD), (word + uintp(1)) * uintp(_WORD)):
-                found[count] = i
+                indices[count] = i
                 count += uintp(mask[i])
     return count
 
 
 class NumbaScan:
-    """Scans blocks of at most `block` entries with compiled code. Local."""
+    """Finds the elements above a threshold with numba, in blocks of at most `block`. Local."""
 
     def __init__(self, block: int) -> None:
-        words = -(-block // _WORD)
-        self._words = np.zeros(words, np.uint64)
+        n_words = -(-block // _WORD)
+        self._words = np.zeros(n_words, np.uint64)
         self._mask = self._words.view(np.uint8)
-        # One more, which is written when all that exceed are found.
-        self._found = np.empty(words * _WORD + 1, np.int64)
+        # One extra element, because the branch-free loop writes one index past the last hit.
+        self._found = np.empty(n_words * _WORD + 1, np.int64)
 
     def __call__(self, block_B: np.ndarray, threshold: float) -> np.ndarray:
         count = _scan(block_B, np.float32(threshold), self._mask, self._words, self._found)

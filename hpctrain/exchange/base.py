@@ -1,4 +1,7 @@
-"""What the loop asks of an exchange."""
+"""The `Exchange` base class: the interface between the training loop and a gradient exchange.
+
+A new exchange subclasses it, and has its configuration class in `config.py`.
+"""
 
 from __future__ import annotations
 
@@ -11,72 +14,75 @@ from hpctrain.state import State
 
 
 class Exchange:
-    """Combines the flat gradient over ranks, while the last backward pass of a step runs.
+    """Base class of gradient exchanges, which combine the flat gradient across ranks.
 
-    A step is `arm`, backward, `finish`, `apply`, and then the optimiser's step; of a configured run
-    also `look_ahead` before, and `look_back` after the last backward pass. An exchange
-    overrides the methods in which it has something to do. This one exchanges nothing: every
-    gradient stays on its rank.
+    A step calls `arm`, the last backward pass, `finish`, `apply`, and then the optimizer's step.
+    The built-in trainer also calls `look_ahead` before the step's backward passes and `look_back`
+    after them. A subclass overrides only the methods that it needs. The base class communicates
+    nothing: every gradient stays on its rank.
     """
 
     gives: Literal["gradient", "update"] = "gradient"
-    """What `apply` leaves: in the flat gradient the sum over ranks, for any optimiser; or the
-    update itself, already applied to the flat parameters."""
+    """The result of `apply`: "gradient" leaves the sum over ranks in the flat gradient, for any
+    optimizer; "update" has already updated the flat parameters.
+    """
     starts_early: bool = False
-    """Whether sums begin during backward; else `finish` does everything."""
+    """True if communication overlaps the backward pass; otherwise `finish` does everything."""
     divided_by: int = 1
-    """By what the sums that `finish` leaves are divided already, in a loop of one's own."""
+    """The factor by which `finish` has already divided the sums, in a custom training loop."""
     algorithm: str = "none"
-    """What moves the entries, for people."""
+    """Human-readable description of the communication algorithm, shown at start-up."""
     shard: ParameterShard | None = None
-    """The entries of the gradient that this rank has the sum of; None: all."""
+    """The part of the gradient whose sum this rank holds; None if it holds all of it."""
     bucket_names: Sequence[str] = ()
-    """One per bucket, for messages about a stall."""
+    """The name of each gradient bucket, for the watchdog's messages about a hang."""
     _remembered: State | None = None
 
     @property
     def current(self) -> int:
-        """The bucket that is being waited for, -1 when none; the watchdog's thread reads it."""
+        """Index of the bucket being waited for, or -1; read by the watchdog thread."""
         return -1
 
     def look_ahead(self) -> None:
-        """Collective. Move the parameters to where a step's gradients are to be taken."""
+        """Temporarily shift the parameters to where the gradient is evaluated. Collective."""
 
     def look_back(self) -> None:
-        """Local. Move them back, bit by bit; between the step's last backward and `finish`."""
+        """Restore the parameters that `look_ahead` shifted, bit for bit. Local.
+
+        It is called between the step's last backward pass and `finish`.
+        """
 
     def arm(self, lr: float = 1.0) -> None:
-        """Say that the next backward pass is the step's last. Local.
+        """Mark the next backward pass as the step's last, so that it starts the exchange. Local.
 
         Args:
-            lr: Step size, for an exchange that gives updates; others do not use it.
+            lr: The learning rate; only used by an exchange that applies the update itself.
         """
 
     def disarm(self) -> None:
-        """Take `arm` back: the next backward pass only adds to the gradient. Local."""
+        """Cancel `arm`, so that the next backward pass only accumulates gradients. Local."""
 
     def finish(self) -> bool:
-        """Collective. Complete the exchange.
+        """Complete this step's gradient communication and wait for it. Collective.
 
         Returns:
-            Whether every rank's gradient was finite, as far as the exchange looks; equal on all
-            ranks.
+            False if the exchange found inf or NaN in any rank's gradient; identical on all ranks.
         """
         return True
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Collective. Keep what `finish` brought, or restore what the step before had left.
+        """Commit the result of `finish`, or discard it and restore the old state. Collective.
 
-        Afterwards every rank's flat gradient (or flat parameters) is equal.
+        Afterwards the flat gradient (or the flat parameters) is identical on all ranks.
 
         Args:
-            keep: Whether the step counts; equal on all ranks.
-            unreached: Positions of parameters that no rank's loss reached in this step; equal on
-                all ranks. What waits for them goes on waiting, as if there had been no step.
+            keep: False to skip the step; identical on all ranks.
+            unreached: Indices of the parameters that received no gradient on any rank in this
+                step; identical on all ranks. Their residuals stay unchanged.
 
         Returns:
-            Positions of parameters of which the gradient that is left says nothing: all of them
-            where none has arrived yet.
+            Indices of the parameters without a valid gradient, which the optimizer must skip; all
+            of them if no gradient has arrived yet.
         """
         return unreached
 
@@ -85,45 +91,51 @@ class Exchange:
         self.load_state(self.state().times(factor))
 
     def spread(self) -> None:
-        """Collective. After the update: bring the parameters that others updated to this rank."""
+        """All-gather the parameter shards after a sharded optimizer's step. Collective."""
 
     def tally(self) -> dict[str, float]:
-        """Numbers of the last step, for metrics.jsonl, equal on all ranks. Local."""
+        """Return the last step's metrics for metrics.jsonl, identical on all ranks. Local."""
         return {}
 
     def close(self) -> None:
-        """Collective. Remove hooks and end the transport's threads."""
+        """Remove the gradient hooks and stop the communication threads. Collective."""
 
     def state(self) -> State:
-        """What later steps need, for a checkpoint."""
+        """Return the state to checkpoint, such as error-feedback residuals."""
         return State()
 
     def remember(self) -> None:
-        """From now on `undo` can take steps back: their gradients may be thrown away. Local."""
+        """Snapshot the error-feedback state, unless a snapshot exists. Local.
+
+        If the gradients of the following steps are discarded, `undo` rolls back to it.
+        """
         if self._remembered is None:
             self._remembered = self.state().times(1.0)
 
     def undo(self) -> None:
-        """Hold back what was held back at `remember`, if that was called, and forget. Local."""
+        """Roll the error-feedback state back to the last `remember()`. Local.
+
+        This also drops the snapshot, and does nothing without one.
+        """
         if self._remembered is not None:
             self.load_state(self._remembered)
         self.forget()
 
     def forget(self) -> None:
-        """The steps since `remember` stay. Local."""
+        """Drop the snapshot taken by `remember`, which makes the steps since then final. Local."""
         self._remembered = None
 
     def owed(self) -> State:
-        """`state` as `undo` would leave it. Local."""
+        """Return the state that `undo` would restore: the snapshot, or else `state()`. Local."""
         return self._remembered or self.state()
 
     def load_state(self, state: State) -> None:
-        """Take a state back; one that remembers something does that itself. Local.
+        """Restore the state from a checkpoint; an exchange with state overrides this. Local.
 
         Raises:
-            ConfigError: it is of other settings or of another exchange.
+            ConfigError: the state was saved by another exchange or with other settings.
         """
-        # Top-k's residuals are read from a checkpoint only where they are asked for.
+        # Top-k residuals are only loaded on request, so detect them by their counter.
         lost = sorted(state.tensors) or ["residual"] * ("gives" in state.counters)
         if lost:
             raise ConfigError(

@@ -1,4 +1,4 @@
-"""Tells which gradient buckets backward has finished, in index order."""
+"""Autograd hooks that start each gradient bucket's communication during the backward pass."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from hpctrain.models.flat import FlatModel
 
 
 class ReadyBuckets:
-    """Calls `start(index)` for every bucket once per step, in index order, as early as it can.
+    """Calls `start(index)` once per step for each gradient bucket, as soon as it is ready.
 
-    A bucket is ready when each of its parameters has its gradient. Buckets start in index order,
-    never in the order in which gradients happen to be ready, so every rank makes the same sequence
-    of collective calls; a bucket whose parameters got no gradient (unused parameter, rank without
-    samples) starts in `finish`. Every method is local; `start` may be collective.
+    A bucket is ready when all of its parameters have their gradients. Buckets always start in index
+    order, not in the order in which they become ready, so every rank issues the same sequence of
+    collectives. A bucket whose parameters received no gradient (an unused parameter, a rank without
+    samples) starts in `finish`. All methods are local; `start` may be collective.
 
     Args:
-        flat: The model; hooks on its parameters watch the backward pass.
-        buckets: All parameters, each in one bucket.
-        start: Begins the exchange of one bucket.
+        flat: The model; hooks on its parameters observe the backward pass.
+        buckets: The buckets, which together hold every parameter.
+        start: Starts the communication of one bucket.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class ReadyBuckets:
         self._buckets = buckets
         self._start = start
         self.armed = False
-        """Whether the next backward pass is the step's last."""
+        """True if the next backward pass is the step's last, and so starts the buckets."""
         self._next = 0
         self._missing = [0] * len(buckets)
         pairs = [(bucket.index, position) for bucket in buckets for position in bucket.parameters]
@@ -46,18 +46,18 @@ class ReadyBuckets:
         ]
 
     def arm(self) -> None:
-        """The next backward pass is the step's last."""
+        """Make the next backward pass start each bucket as its gradients become ready."""
         self.armed = True
         self._next = 0
         self._missing = [len(bucket.parameters) for bucket in self._buckets]
         self._arrived = bytearray(len(self._arrived))
 
     def disarm(self) -> None:
-        """Take `arm` back: the next backward pass only adds to the gradient."""
+        """Cancel `arm`, so that the next backward pass only accumulates gradients."""
         self.armed = False
 
     def finish(self) -> None:
-        """Start the buckets that backward did not complete."""
+        """Start the buckets that the backward pass did not complete."""
         if not self.armed:
             self.arm()
         self.armed = False
@@ -68,11 +68,13 @@ class ReadyBuckets:
         self._start_through(len(self._buckets))
 
     def close(self) -> None:
-        """Remove the hooks."""
+        """Remove the gradient hooks from the model's parameters."""
         for hook in self._hooks:
             hook.remove()
 
     def _make_hook(self, number: int, index: int) -> Callable[[torch.Tensor], None]:
+        """Create the hook that marks a gradient of bucket `index` ready and starts buckets."""
+
         def on_gradient(parameter: torch.Tensor) -> None:
             assert isinstance(parameter, nn.Parameter)
             if not self._flat.owns_gradient(parameter):
@@ -97,6 +99,7 @@ class ReadyBuckets:
         return on_gradient
 
     def _start_through(self, end: int) -> None:
+        """Start, in order, all buckets below index `end` that have not started yet."""
         while self._next < end:
             if self._flat.on_ready is not None:
                 bucket = self._buckets[self._next]

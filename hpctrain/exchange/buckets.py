@@ -1,8 +1,9 @@
 """Fixed gradient buckets: contiguous slices of the flat gradient in reverse parameter order.
 
-The backward pass finishes gradients from the last layer to the first, so bucket 0 holds the last
-parameters and can start while earlier layers still compute. Buckets depend on the model and the
-bucket size alone: equal on all ranks, never rebuilt, so that sums are reproducible bit by bit.
+The backward pass produces gradients from the last layer to the first, so bucket 0 holds the last
+parameters and can start while earlier layers still compute. Buckets depend only on the model and
+the bucket size. They are identical on all ranks and never rebuilt, so sums are bitwise
+reproducible.
 """
 
 from __future__ import annotations
@@ -14,38 +15,41 @@ from itertools import pairwise
 
 @dataclass(frozen=True)
 class Bucket:
-    """Entries [start, stop) of the flat gradient: `parameters` are positions in model order."""
+    """A contiguous range [start, stop) of the flat gradient that is communicated as one unit.
+
+    `parameters` holds the indices of its parameters in model order.
+    """
 
     index: int
     start: int
     stop: int
     parameters: tuple[int, ...]
     name: str
-    """Its first and last parameter as backward reaches them, for messages."""
+    """The names of its first and last parameter in backward order, for messages."""
 
 
 def make_buckets(
     names: Sequence[str], sizes: Sequence[int], itemsize: int, bucket_bytes: int
 ) -> list[Bucket]:
-    """Cut the flat gradient into buckets of at most `bucket_bytes`. Local.
+    """Split the flat gradient into buckets of at most `bucket_bytes`. Local.
 
-    A parameter larger than a bucket has a bucket of its own; parameters are never split.
+    Parameters are never split; one that is larger than a bucket gets a bucket of its own.
 
     Args:
         names: Parameter names in model order.
-        sizes: Entries of each parameter, same order.
-        itemsize: Bytes of one entry.
-        bucket_bytes: Upper limit of a bucket with more than one parameter.
+        sizes: Number of elements of each parameter, in the same order.
+        itemsize: Bytes per element.
+        bucket_bytes: Size limit of a bucket with more than one parameter.
     """
     groups: list[list[int]] = []
-    room = 0
+    free_bytes = 0
     for position in reversed(range(len(sizes))):
         nbytes = sizes[position] * itemsize
-        if not groups or nbytes > room:
+        if not groups or nbytes > free_bytes:
             groups.append([])
-            room = bucket_bytes
+            free_bytes = bucket_bytes
         groups[-1].append(position)
-        room -= nbytes
+        free_bytes -= nbytes
     buckets = []
     stop = sum(sizes)
     for index, group in enumerate(groups):
@@ -57,21 +61,21 @@ def make_buckets(
 
 
 def cut_large(buckets: Sequence[Bucket], itemsize: int, bucket_bytes: int) -> list[Bucket]:
-    """The same entries with no bucket above `bucket_bytes`: larger ones in equal parts. Local.
+    """Split every bucket that exceeds `bucket_bytes` into equal parts. Local.
 
-    The parts of a parameter start together; each is summed on its own.
+    The parts of one parameter start together, but each is all-reduced separately.
 
     Args:
-        buckets: From `make_buckets`.
-        itemsize: Bytes of one entry.
-        bucket_bytes: Upper limit of every bucket.
+        buckets: The result of `make_buckets`.
+        itemsize: Bytes per element.
+        bucket_bytes: Size limit of every bucket.
     """
-    most = max(1, bucket_bytes // itemsize)
+    max_elements = max(1, bucket_bytes // itemsize)
     parts: list[Bucket] = []
     for bucket in buckets:
-        entries = bucket.stop - bucket.start
-        count = max(1, -(-entries // most))
-        cuts = [bucket.stop - entries * part // count for part in range(count + 1)]
+        numel = bucket.stop - bucket.start
+        count = max(1, -(-numel // max_elements))
+        cuts = [bucket.stop - numel * part // count for part in range(count + 1)]
         for number, (stop, start) in enumerate(pairwise(cuts), start=1):
             name = bucket.name if count == 1 else f"{bucket.name}, part {number} of {count}"
             parts.append(Bucket(len(parts), start, stop, bucket.parameters, name))
@@ -85,17 +89,17 @@ def buckets_with_small(
     itemsize: int,
     bucket_bytes: int,
 ) -> list[Bucket]:
-    """As `make_buckets`, with all small parameters, which come last, in one last bucket. Local.
+    """Bucket the large parameters as usual, and put all small ones in one last bucket. Local.
 
     Args:
         names: Parameter names in the order of the flat vector.
-        sizes: Entries of each parameter, same order.
-        small: Which parameters are small.
-        itemsize: Bytes of one entry.
-        bucket_bytes: Upper limit of a bucket with more than one large parameter.
+        sizes: Number of elements of each parameter, in the same order.
+        small: True for each parameter that is not sparsified; these must come last.
+        itemsize: Bytes per element.
+        bucket_bytes: Size limit of a bucket with more than one large parameter.
 
     Raises:
-        ValueError: a small parameter stands before another one.
+        ValueError: a small parameter precedes a large one.
     """
     if list(small) != sorted(small):
         raise ValueError("small parameters must come last (FlatModel's `comes_last`)")

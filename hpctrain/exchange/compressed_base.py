@@ -1,30 +1,34 @@
-"""What exchanges that compress have in common: parts of the flat gradient, and what fits them."""
+"""Base class and helpers for exchanges that compress the gradient with error feedback."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from torch import Tensor
 
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
-from hpctrain.exchange.config import require_float32
+from hpctrain.exchange.constraints import require_float32
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Pieces, Placed, Span, State
 from hpctrain.transport.communicator import Communicator
 
 HEADER = 2
-"""Of a sum's first entries: how many ranks saw inf or NaN, and the squares of their residuals."""
+"""Number of header elements at the start of an all-reduced buffer: the count of ranks that saw inf
+or NaN, and the sum of their residuals' squared norms.
+"""
 
 
 class CompressedExchange(Exchange):
-    """A method that compresses a float32 gradient after backward, with a residual per rank.
+    """Base class of exchanges that compress a float32 gradient after the backward pass.
+
+    Each rank keeps its own error-feedback residual. Construction is collective.
 
     Args:
-        kind: Of the [exchange] table, for messages.
+        kind: The value of `exchange.kind`, for messages.
         flat: The model.
-        comm: The ranks that take part; the exchange works on a duplicate. Collective.
+        comm: The participating ranks; the exchange uses a duplicate of this communicator.
 
     Raises:
         ConfigError: the model is not float32.
@@ -35,25 +39,28 @@ class CompressedExchange(Exchange):
     def __init__(self, kind: str, flat: FlatModel, comm: Communicator) -> None:
         require_float32_model(kind, flat)
         self._kind, self._flat, self._comm = kind, flat, comm.duplicate()
-        self._steps = 0
-        self._residual_norm = 0.0
+        self._steps, self._residual_norm = 0, 0.0
 
     def tally(self) -> dict[str, float]:
-        """Local. Root of the sum over ranks of the squared residuals that the step began with."""
+        """Return the norm of all ranks' residuals at the start of the last step. Local."""
         return {"residual_norm": self._residual_norm}
 
     def load_state(self, state: State) -> None:
-        """Local. Take a state back; ConfigError where it is of other settings or another model."""
+        """Restore the residual and the step count from a checkpoint. Local.
+
+        Raises:
+            ConfigError: the state was saved with other settings or another model.
+        """
         take_back(self._kind, self.state(), state)
         self._steps = int(state.counters["steps"] or 0)
 
-    def _waiting(self, residual_N: Tensor, parts: Parts) -> Placed:
-        """Local. This rank's residual of these parts of the gradient."""
-        pieces = Pieces(self._comm.rank, self._comm.size, parts.spans)
+    def _waiting(self, residual_N: Tensor, segments: Parts) -> Placed:
+        """Wrap this rank's residual of the given gradient segments for a checkpoint. Local."""
+        pieces = Pieces(self._comm.rank, self._comm.size, segments.spans)
         return Placed(residual_N, "pieces", "sum", pieces)
 
     def _take_header(self, sum_N: Tensor) -> bool:
-        """Local. Whether a sum that begins with a header is finite, and all ranks' gradients."""
+        """Read an all-reduced buffer's header; return False on inf or NaN on any rank. Local."""
         if not all_finite(sum_N) or float(sum_N[0]):
             return False
         self._residual_norm = math.sqrt(float(sum_N[1]))
@@ -61,10 +68,10 @@ class CompressedExchange(Exchange):
 
 
 class Parts:
-    """Some pieces of a flat vector, one behind the other. Every method is local.
+    """Segments of a flat vector that can be packed into one contiguous buffer. Local.
 
     Args:
-        slices: The pieces, ascending; neighbours are joined.
+        slices: The segments, ascending; adjacent ones are merged.
     """
 
     def __init__(self, slices: Iterable[slice]) -> None:
@@ -77,27 +84,25 @@ class Parts:
         self.spans = tuple(Span.whole(piece.start, piece.stop) for piece in self._slices)
 
     def gather(self, vector_P: Tensor, out_N: Tensor) -> None:
-        """Copy the pieces into `out_N`, which may be on another device."""
-        start = 0
-        for piece in self._slices:
-            stop = start + piece.stop - piece.start
-            out_N[start:stop].copy_(vector_P[piece])
-            start = stop
+        """Copy the segments of a flat vector into `out_N`, which may be on another device."""
+        for piece, packed in zip(self._slices, self._split_packed(out_N), strict=True):
+            packed.copy_(vector_P[piece])
 
     def scatter(self, values_N: Tensor, vector_P: Tensor) -> None:
-        """Copy `values_N` into the pieces; the opposite of `gather`."""
-        start = 0
-        for piece in self._slices:
-            stop = start + piece.stop - piece.start
-            vector_P[piece].copy_(values_N[start:stop])
-            start = stop
+        """Copy a packed buffer back into the segments of a flat vector."""
+        for piece, packed in zip(self._slices, self._split_packed(values_N), strict=True):
+            vector_P[piece].copy_(packed)
+
+    def _split_packed(self, packed_N: Tensor) -> Sequence[Tensor]:
+        """Return one view per segment of a packed buffer, which may have padding at its end."""
+        return packed_N[: self.n].split_with_sizes([s.stop - s.start for s in self._slices])
 
 
 def require_float32_model(kind: str, flat: FlatModel) -> None:
-    """As `require_float32`, of a model that is not described by a [train] table. Local.
+    """Check that the model's parameters are float32, which the exchange `kind` requires. Local.
 
     Raises:
-        ConfigError: the parameters are not float32.
+        ConfigError: the parameters have another dtype.
     """
     try:
         require_float32(kind, str(flat.params_P.dtype).removeprefix("torch."))
@@ -105,22 +110,22 @@ def require_float32_model(kind: str, flat: FlatModel) -> None:
         raise ConfigError(str(error)) from None
 
 
-def take_back(kind: str, own: State, given: State) -> None:
-    """Copy a stored state's tensors into the live ones of `own`. Local.
+def take_back(kind: str, live: State, saved: State) -> None:
+    """Copy the tensors of a checkpointed state into those of the live state. Local.
 
     Raises:
-        ConfigError: they differ in names or shapes.
+        ConfigError: their names or shapes differ.
     """
-    shapes = {name: tuple(placed.tensor.shape) for name, placed in own.tensors.items()}
-    stored = {name: tuple(placed.tensor.shape) for name, placed in given.tensors.items()}
-    # Residuals of other exchanges come in the same pieces, but with other counters.
-    shapes |= dict.fromkeys(own.counters, ())
-    stored |= dict.fromkeys(own.counters.keys() & given.counters.keys(), ())
+    shapes = {name: tuple(placed.tensor.shape) for name, placed in live.tensors.items()}
+    stored = {name: tuple(placed.tensor.shape) for name, placed in saved.tensors.items()}
+    # Another exchange's residual may have the same shape, so compare the counters' names too.
+    shapes |= dict.fromkeys(live.counters, ())
+    stored |= dict.fromkeys(live.counters.keys() & saved.counters.keys(), ())
     if shapes != stored:
         raise ConfigError(
             f'the checkpoint holds for exchange.kind = "{kind}" {stored or "nothing"} and this '
             f"run needs {shapes or 'nothing'}. Resume with the [exchange] and [model] tables the "
             "run was started with"
         )
-    for name, placed in own.tensors.items():
-        placed.tensor.copy_(given.tensors[name].tensor)
+    for name, placed in live.tensors.items():
+        placed.tensor.copy_(saved.tensors[name].tensor)

@@ -1,6 +1,8 @@
-"""What a table [exchange] may say: a class per `kind`, whose fields are its keys.
+"""Configuration of the [exchange] section: one class per `kind`, whose fields are its keys.
 
-A table loads no torch. It imports what it builds when it builds it; what that does is told there.
+A new exchange adds its class here and to the union `ExchangeConfig` at the end. This module must
+not import torch, so each `build` imports its implementation lazily. The algorithms are described in
+those modules.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from pydantic import BeforeValidator, Field, model_validator
 from pydantic_core import PydanticKnownError
 
 from hpctrain.config_base import Kinds, Method, Table, Train
+from hpctrain.exchange.constraints import FIRST_STAGE, require_float32
 from hpctrain.optimiser import AdamW, Sgd
 
 if TYPE_CHECKING:
@@ -30,120 +33,108 @@ if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator
 
 
-FIRST_STAGE = 0.25
-"""Density of the first stage of warm-up, and what each stage's is of the one before."""
-
 _Level = Literal["world", "switch", "group", "node", "numa"]
 _SIZE = r"^size:[1-9]\d{0,8}$"
 
 
-def _known_scope(given: object) -> object:
-    """Return a valid `scope`, and refuse others with one list of both of its forms. Local."""
-    if given in get_args(_Level) or (isinstance(given, str) and re.fullmatch(_SIZE, given)):
-        return given
+def _known_scope(scope: object) -> object:
+    """Validate `exchange.scope`, with one error that lists both of its forms. Local."""
+    if scope in get_args(_Level) or (isinstance(scope, str) and re.fullmatch(_SIZE, scope)):
+        return scope
     expected = ", ".join([*get_args(_Level), "size:N"])
     raise PydanticKnownError("literal_error", {"expected": expected})
 
 
 class ExchangeSettings(Method):
-    """What the loop asks of every [exchange] table."""
+    """Base class of all [exchange] configurations, with the properties that the trainer reads."""
 
     @property
     def exact(self) -> bool:
-        """Whether `finish` leaves the mean gradient of the step on every rank, inf and NaN too.
+        """True if `finish` leaves this step's exact mean gradient on every rank.
 
-        Then `apply` has nothing to undo.
+        That includes inf and NaN. `apply` then has nothing to roll back.
         """
         return False
 
     @property
     def steps_late(self) -> int:
-        """Steps between taking a gradient and applying it."""
+        """Number of steps between computing a gradient and applying it."""
         return 0
 
     def horovod_groups(
         self, replica_of: Sequence[int], node_of: Sequence[int]
     ) -> Sequence[Hashable]:
-        """Return a label per rank, equal for the ranks that sum together through Horovod. Local.
+        """Return a label per rank, equal for ranks that all-reduce together in Horovod. Local.
 
-        The result is empty unless the table asks for Horovod by name.
+        The result is empty unless the configuration selects Horovod explicitly.
         """
         return ()
 
     def comes_last(self, shape: torch.Size) -> bool:
-        """Whether a parameter of this shape stands behind the others in the flat vector. Local."""
+        """Return True if parameters of this shape go at the end of the flat vector. Local."""
         return False
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Check the tables [train] and [optimiser] against this one. Local.
+        """Check that [train] and [optimiser] are compatible with this exchange. Local.
 
         Raises:
-            ValueError: with what is allowed.
+            ValueError: they are not; the message says what is allowed.
         """
 
     @abstractmethod
     def build(self, context: ExchangeContext) -> Exchange:
-        """Collective. The running exchange."""
+        """Create the gradient exchange that this configuration describes. Collective."""
 
 
 class Scoped(ExchangeSettings):
-    """Keys of every [exchange] table that exchanges something."""
+    """Base configuration of the exchanges that communicate; it adds the key `scope`."""
 
     scope: Annotated[
         _Level | Annotated[str, Field(pattern=_SIZE)], BeforeValidator(_known_scope)
     ] = "world"
-    """Over which ranks gradients are summed: all, those at one switch, those of a group of
-    [topology], those of a node or of a NUMA domain, or "size:N" for N consecutive ranks. Narrower
-    than world, [[sync]] rules reconcile the rest."""
+    """The ranks over which gradients are summed: all, those under one switch, a group of
+    [topology], a node, a NUMA domain, or "size:N" for N consecutive ranks. With a scope narrower
+    than world, [[sync]] methods synchronize the replicas.
+    """
 
 
 class ExchangeTable(Scoped):
-    """What most exchanges derive from, and all of your own."""
+    """Base class for the configuration of user-defined and most built-in gradient exchanges."""
 
     gives: ClassVar[Literal["gradient", "update"]] = "gradient"
-    """What the running exchange leaves: the summed gradient, or the update, already applied."""
-
-
-def require_float32(kind: str, dtype: str) -> None:
-    """Refuse another number format of the model. Local.
-
-    Raises:
-        ValueError: `dtype` is not "float32".
-    """
-    if dtype != "float32":
-        raise ValueError(
-            f'exchange.kind = "{kind}" sends float32 gradients, but train.dtype = "{dtype}"; use '
-            '"float32", or exchange.kind = "dense"'
-        )
+    """The exchange's result: the summed gradient, or the update, already applied."""
 
 
 class Dense(ExchangeTable):
-    """Settings of the dense exchange."""
+    """Configuration of the dense gradient all-reduce: [exchange] kind = "dense"."""
 
     kind: Literal["dense"] = "dense"
-    """Sum the whole gradient over all ranks at every step."""
+    """All-reduce the full gradient over all ranks at every step."""
     dense_backend: Literal["auto", "horovod", "mpi", "nccl"] = "auto"
-    """What carries the buckets: Horovod's background thread, mpi4py, or NCCL between GPUs; auto
-    takes NCCL where every rank has a GPU of its own, else Horovod where it is installed and the
-    sum is over all ranks, else MPI. Named, Horovod works with every scope."""
+    """The all-reduce backend: Horovod's background thread, mpi4py, or NCCL between GPUs. auto uses
+    NCCL if every rank has its own GPU, else Horovod if it is installed and the scope is all ranks,
+    else MPI. If selected explicitly, Horovod works with every scope.
+    """
     wire_dtype: Literal["native", "float32", "float16", "bfloat16", "int4", "auto"] = "native"
-    """Number format on the network; native is the gradient's own (float32, or float64 with
-    train.dtype = "float64"). Half formats halve the bytes and round once in each direction. int4
-    sends an eighth between nodes, and what rounding loses with the next steps. auto: 16 or 4 bits,
-    by measured time."""
+    """Number format on the network; native is the gradient's dtype (float32, or float64 with
+    train.dtype = "float64"). The 16-bit formats halve the bytes and round once in each direction.
+    int4 sends an eighth of the bytes between nodes, with error feedback. auto chooses 16 or 4 bits
+    by measured step time.
+    """
     bucket_mib: float | None = None
-    """Largest bucket in MiB: small ones start earlier, large ones use the network better, up to
-    what a link takes at once (2 MiB times the number of ranks, over TCP). Default: 4, and 25
-    between GPUs."""
+    """Maximum bucket size in MiB. Small buckets start earlier; large ones use the network better,
+    up to what a link accepts at once (over TCP, 2 MiB times the number of ranks). Default: 4, and
+    25 between GPUs.
+    """
 
     @property
     def exact(self) -> bool:
-        """Whether no step waits for what an earlier one lost by rounding."""
+        """True unless the wire format keeps rounding errors in an error-feedback residual."""
         return not self.wire_bits
 
     @property
     def wire_bits(self) -> tuple[int, ...]:
-        """Bits per entry where what rounding loses is kept: one number, or what to choose from."""
+        """The candidate bits per element of a wire format with error feedback; else empty."""
         return {"int4": (4,), "auto": (16, 4)}.get(self.wire_dtype, ())
 
     def horovod_groups(
@@ -157,16 +148,16 @@ class Dense(ExchangeTable):
     def _bucket_holds_something(self) -> Dense:
         if self.bucket_mib is not None and self.bucket_mib <= 0.0:
             raise ValueError(
-                f"bucket_mib = {self.bucket_mib:g} leaves no room for an entry; leave it out, or "
+                f"bucket_mib = {self.bucket_mib:g} is not positive; leave it out, or "
                 "set a size in MiB, such as 4"
             )
         return self
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Check the tables [train] and [optimiser] against this one. Local.
+        """Check the backend and wire format against [train] and [optimiser]. Local.
 
         Raises:
-            ValueError: with what is allowed.
+            ValueError: they are incompatible; the message says what is allowed.
         """
         if train.dtype == "float64" and self.wire_dtype != "native":
             raise ValueError(
@@ -175,13 +166,13 @@ class Dense(ExchangeTable):
             )
         if self.wire_bits and self.dense_backend == "horovod":
             raise ValueError(
-                f'exchange.wire_dtype = "{self.wire_dtype}" travels over NCCL or MPI; got '
+                f'exchange.wire_dtype = "{self.wire_dtype}" needs NCCL or MPI; got '
                 'dense_backend = "horovod": use "auto"'
             )
         if self.dense_backend == "horovod" and optimiser.sharded:
             raise ValueError(
-                "optimiser.sharded = true needs parts of the sums, which exchange.dense_backend = "
-                '"horovod" does not give; use "auto" or "mpi"'
+                "optimiser.sharded = true needs a reduce-scatter, which exchange.dense_backend = "
+                '"horovod" does not offer; use "auto" or "mpi"'
             )
         if self.dense_backend == "nccl" and train.device == "cpu":
             raise ValueError(
@@ -190,25 +181,25 @@ class Dense(ExchangeTable):
             )
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Collective. The running exchange."""
+        """Create the dense all-reduce exchange. Collective."""
         from hpctrain.exchange.dense import make_exchange
 
         return make_exchange(self, context)
 
 
 class Tuned(Table):
-    """[exchange.tune]: choose the density from the gradient itself."""
+    """Configuration of automatic top-k density tuning from the gradient: [exchange.tune]."""
 
     cost: Literal["seconds", "bits", "packets"] = "seconds"
-    """What descent is weighed against: measured seconds of the step, bits, or network packets."""
+    """The cost that descent is weighed against: measured step time, bits, or network packets."""
     lowest: float = Field(default=1e-4, gt=0.0, le=1.0)
-    """Least density."""
+    """Minimum density."""
     highest: float = Field(default=0.1, gt=0.0, le=1.0)
-    """Largest density; messages have room for it."""
+    """Maximum density; message buffers are sized for it."""
     header_bytes: int = Field(default=64, ge=0)
-    """Bytes that a message ("bits") or a packet ("packets") costs besides its content."""
+    """Overhead in bytes of each message ("bits") or packet ("packets")."""
     packet_bytes: int = Field(default=512, ge=1)
-    """Content of a packet."""
+    """Payload of one packet in bytes."""
 
     @model_validator(mode="after")
     def _range(self) -> Tuned:
@@ -219,7 +210,7 @@ class Tuned(Table):
         return self
 
     def cost_of(self, seconds: SecondCost) -> Cost:
-        """The cost that `cost` names; `seconds` holds what was measured. Local."""
+        """Return the cost model that the key `cost` selects; `seconds` is the timed one. Local."""
         from hpctrain.exchange.topk.density_cost import BitCost, PacketCost
 
         header_bits = 8.0 * self.header_bytes
@@ -232,54 +223,61 @@ class Tuned(Table):
 
 
 class TopkSettings(Scoped):
-    """What `topk` and `auto` have in common."""
+    """Configuration keys shared by the exchanges "topk" and "auto"."""
 
     density: float = Field(default=0.01, gt=0.0, le=1.0)
-    """Fraction of the entries of each bucket that each node sends per step."""
+    """Fraction of each bucket's elements that each node sends per step."""
     warmup_steps: int = Field(default=0, ge=0)
-    """So many steps lead from 25 % down to `density`, by a factor of 4 per stage; stages that would
-    send as much as a dense sum are dense."""
+    """Number of steps in which the density falls from 25 % to `density`, by a factor of 4 per
+    stage. A stage that would send as many bytes as a dense all-reduce runs dense.
+    """
     tune: Tuned | None = None
-    """Choose the density at every step by the most descent per cost; `density` holds at first."""
+    """Tune the density at every step for the most descent per cost, starting from `density`."""
     algorithm: Literal["auto", "gather", "exclusive", "owner"] = "auto"
-    """What travels: everybody's entries to all (gather), values at positions that one node picks
-    (exclusive), entries to the owner of their part and sums back (owner). auto: gather for two
-    nodes or without feedback, else owner."""
+    """The sparse collective: all-gather every node's elements (gather); sum the values at indices
+    that one node selects (exclusive); or reduce-scatter elements to their owners and all-gather the
+    sums (owner). auto: gather for two nodes or without feedback, else owner.
+    """
     index: Literal["uint32", "block16"] = "block16"
-    """Coding of positions, 4 or 2 bytes each."""
+    """Encoding of the indices: 4 or 2 bytes each."""
     values: Literal["float32", "float16", "bfloat16", "sign"] = "float16"
-    """Coding of values; the rounding error stays in the residual."""
+    """Encoding of the values; the rounding error stays in the residual."""
     gives: Literal["update", "gradient"] = "update"
-    """update: each node's own [optimiser] (sgd or adamw) comes before selection, its clipping too,
-    and the result is subtracted from the parameters. gradient: the selected gradient entries go to
-    any optimiser."""
+    """update: each node applies [optimiser] (sgd or adamw) and its clipping before selection, and
+    the result is subtracted from the parameters. gradient: the selected gradient elements are
+    passed to any optimizer.
+    """
     feedback: bool = True
-    """Keep what was not sent for later steps. Owners always keep what they do not pass on."""
+    """Keep unsent elements in a residual for later steps (error feedback). With the algorithm
+    "owner", owners always keep what they do not forward.
+    """
     masking: bool = True
-    """Set the velocity of sent entries to zero, as Deep Gradient Compression does, where there is a
-    velocity: with gives = "update" and the momentum of sgd. What is summed whole keeps its
-    velocity."""
+    """Zero the momentum of sent elements, as in Deep Gradient Compression. This applies with gives
+    = "update" and sgd with momentum. Densely all-reduced elements keep their momentum.
+    """
     hierarchy: bool = True
-    """Sum over the ranks of a node first; false, and for gradients on GPUs: every rank sends its
-    own entries."""
+    """Sum the gradients within each node before selection. If false, and always on GPUs, every rank
+    selects and sends its own elements.
+    """
     dense_backend: Literal["auto", "horovod", "mpi"] = "auto"
-    """What sums over the ranks of a node: MPI's shared memory (mpi, which auto takes), or Horovod's
-    all-reduce. Horovod needs `hierarchy` and gradients on CPUs."""
+    """Backend of the sum within a node: MPI shared memory (mpi, which auto uses), or Horovod's
+    all-reduce. Horovod needs `hierarchy` and gradients on CPUs.
+    """
     xi_every: int = Field(default=0, ge=0)
-    """Measure the convergence assumption of Alistarh et al. every so many steps; 0 = never."""
+    """Interval in steps for measuring the convergence assumption of Alistarh et al.; 0 = never."""
     kernel: Literal["auto", "numpy", "numba"] = "auto"
     """The implementation of top-k selection on CPUs. Both give the same result, and numba takes a
     fifth to a third less time. "auto" uses numba from 262,144 elements, and warns if it cannot."""
     dense_below: int = Field(default=16384, ge=0)
-    """Parameters with fewer entries, and those of one dimension, are summed whole."""
+    """Parameters with fewer elements than this, and 1-D parameters, are all-reduced densely."""
     bucket_mib: float = Field(default=16.0, gt=0.0)
-    """Largest bucket in MiB: small ones start earlier, large ones cost fewer messages."""
+    """Maximum bucket size in MiB. Small buckets start earlier; large ones need fewer messages."""
 
     @model_validator(mode="after")
     def _what_goes_together(self) -> TopkSettings:
         if self.warmup_steps and self.density >= FIRST_STAGE:
             raise ValueError(
-                f"warmup_steps = {self.warmup_steps} leads down from {FIRST_STAGE:.0%} and density "
+                f"warmup_steps = {self.warmup_steps} starts at {FIRST_STAGE:.0%}, but density "
                 f"is {self.density:g}; set warmup_steps = 0"
             )
         if not self.feedback and self.values != "float32":
@@ -297,15 +295,15 @@ class TopkSettings(Scoped):
     def horovod_groups(
         self, replica_of: Sequence[int], node_of: Sequence[int]
     ) -> Sequence[Hashable]:
-        """Return the part of each replica on each node. Local."""
+        """Return a (replica, node) label per rank if Horovod sums within nodes. Local."""
         named = self.dense_backend == "horovod"
         return list(zip(replica_of, node_of, strict=True)) if named else ()
 
     def require_host(self, *, on_host: bool) -> None:
-        """Refuse Horovod for gradients on GPUs, where every rank sends its own entries. Local.
+        """Reject Horovod for gradients on GPUs, where top-k does not sum within nodes. Local.
 
         Raises:
-            ValueError: with what is allowed.
+            ValueError: Horovod is selected and `on_host` is False.
         """
         if self.dense_backend == "horovod" and not on_host:
             raise ValueError(
@@ -315,23 +313,23 @@ class TopkSettings(Scoped):
 
     @property
     def sends_all(self) -> bool:
-        """Whether every step sums all entries: the density is 1 and nothing tunes it."""
+        """True if every step is dense, because the density is 1 and is not tuned."""
         return self.density == 1.0 and self.tune is None
 
     def count(self, n: int, density: float) -> int:
-        """Entries that a shard of n sends per step at that density. Local."""
-        # 0.07 * 100 is a little more than 7.
+        """Return k, the number of elements that a shard of n sends at this density. Local."""
+        # Round first: in floating point, 0.07 * 100 is slightly more than 7.
         return min(n, max(1, math.ceil(round(density * n, 6))))
 
     def comes_last(self, shape: torch.Size) -> bool:
-        """Whether a parameter is summed whole. Local."""
+        """Return True if parameters of this shape are all-reduced densely, and go last. Local."""
         return len(shape) < 2 or shape.numel() < self.dense_below
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Check the tables [train] and [optimiser] against this one. Local.
+        """Check that top-k supports the dtype, the device and the optimizer. Local.
 
         Raises:
-            ValueError: with what is allowed.
+            ValueError: it does not; the message says what is allowed.
         """
         if train.dtype != "float32":
             raise ValueError(
@@ -355,52 +353,54 @@ class TopkSettings(Scoped):
             )
         if optimiser.half_life_batch is not None:
             raise ValueError(
-                'optimiser.half_life_batch does not reach the moments of exchange.gives = "update"'
+                'optimiser.half_life_batch does not apply with exchange.gives = "update"'
                 '; drop it, or set exchange.gives = "gradient"'
             )
 
     @property
     def coding(self) -> Coding:
-        """How entries travel."""
+        """The wire formats of the selected indices and values."""
         from hpctrain.compress.sparse_codec import Coding
 
         return Coding(self.index, self.values)
 
     def make_switch(self, n_buckets: int, comm: Communicator) -> Switch | None:
-        """What chooses between sparse and dense, bucket by bucket; None: always sparse. Local."""
+        """Create the per-bucket choice between sparse and dense; None if always sparse. Local."""
         return None
 
 
 class Topk(TopkSettings):
-    """[exchange] kind = "topk": the largest entries with error feedback."""
+    """Configuration of top-k sparsification with error feedback: [exchange] kind = "topk"."""
 
     kind: Literal["topk"] = "topk"
-    """Send the largest accumulated entries."""
+    """Send only the largest elements of the accumulated gradient."""
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Collective. The running exchange."""
+        """Create the top-k exchange. Collective."""
         from hpctrain.exchange.topk.exchange import TopkExchange
 
         return TopkExchange(self, context)
 
 
 class Auto(TopkSettings):
-    """[exchange] kind = "auto": what is faster here, of what trains as fast by steps.
+    """Configuration of compression chosen by measured step time: [exchange] kind = "auto".
 
-    With `sgd` that is top-k or dense for each bucket, and with `gives = "gradient"`. With any other
-    optimiser, which learns later from top-k, it is `Dense(wire_dtype="auto")`.
+    It chooses only among methods that converge equally fast per step. With `sgd`, or with `gives =
+    "gradient"`, it chooses top-k or dense for each bucket. Other optimizers converge more slowly
+    with top-k, so for them it is `Dense(wire_dtype="auto")`.
     """
 
     kind: Literal["auto"] = "auto"
-    """Choose by measured time: with sgd between sparse and dense (see `switch`), else in how many
-    bits dense sums travel."""
+    """Choose by measured time: with sgd between top-k and a dense all-reduce, otherwise between 16
+    and 4 bits for a dense all-reduce.
+    """
     hysteresis: float = Field(default=1.1, ge=1.0)
-    """A form in use is given up only for one so many times faster."""
+    """Switch between sparse and dense only if the other mode is faster by this factor."""
     retry_share: float = Field(default=0.01, gt=0.0, lt=1.0)
-    """Most of the steps' time that trying the slower form again may take."""
+    """Maximum fraction of the training time spent on timing the slower mode again."""
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Local. ValueError where the tables [train] and [optimiser] do not fit this one."""
+        """Raise ValueError if [train] or [optimiser] is incompatible with these keys. Local."""
         if not self._chooses_bits(optimiser):
             super().require_fit(train, optimiser)
             return
@@ -408,13 +408,13 @@ class Auto(TopkSettings):
         self._choosing_bits(f'optimiser.kind = "{optimiser.kind}"')
 
     def make_switch(self, n_buckets: int, comm: Communicator) -> Switch:
-        """What chooses. Local."""
+        """Create the timer that chooses between sparse and dense for each bucket. Local."""
         from hpctrain.exchange.topk.dense_fallback import Switch
 
         return Switch(self.hysteresis, self.retry_share, n_buckets, comm)
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Collective. The running exchange."""
+        """Create the top-k exchange, or the dense one with a tuned wire format. Collective."""
         if context.optimiser and self._chooses_bits(context.optimiser):
             return self._choosing_bits(context.optimiser.kind).build(context)
         from hpctrain.exchange.topk.exchange import TopkExchange
@@ -422,9 +422,10 @@ class Auto(TopkSettings):
         return TopkExchange(self, context)
 
     def for_loop(self, optimiser: str) -> ExchangeConfig:
-        """Local. The same for a loop of one's own, whose optimizer is of a class of this name.
+        """Resolve "auto" for a custom training loop, given its optimizer's class name. Local.
 
-        ValueError where a key has no part in it.
+        Raises:
+            ValueError: a top-k key is set, but the optimizer gets a dense exchange.
         """
         if self.gives == "gradient":
             return self
@@ -433,58 +434,62 @@ class Auto(TopkSettings):
         return self._choosing_bits(optimiser)
 
     def _chooses_bits(self, optimiser: OptimiserConfig) -> bool:
+        """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""
         return self.gives == "update" and not isinstance(optimiser, Sgd)
 
     def _choosing_bits(self, optimiser: str) -> Dense:
-        given = self.model_dump(exclude_defaults=True)
-        changed = given.keys() - {"kind", "scope", "bucket_mib"}
+        """Convert to `Dense(wire_dtype="auto")`; raise ValueError if a top-k key is set."""
+        keys = self.model_dump(exclude_defaults=True)
+        changed = keys.keys() - {"kind", "scope", "bucket_mib"}
         if self.dense_backend == "mpi":
             changed -= {"dense_backend"}
         if changed:
             raise ValueError(
-                f'with {optimiser} exchange.kind = "auto" chooses in how many bits dense sums '
-                f"travel, and exchange.{min(changed)} has no part in that: drop it, or set "
+                f'with {optimiser} exchange.kind = "auto" only chooses the bits of a dense '
+                f"all-reduce, so exchange.{min(changed)} has no effect: drop it, or set "
                 'exchange.kind = "topk"'
             )
-        return Dense(**given | {"kind": "dense", "wire_dtype": "auto"})
+        return Dense(**keys | {"kind": "dense", "wire_dtype": "auto"})
 
 
 class PowerSgd(ExchangeTable):
-    """[exchange] kind = "powersgd": low-rank factors of every weight matrix."""
+    """Configuration of low-rank gradient compression: [exchange] kind = "powersgd"."""
 
     kind: Literal["powersgd"] = "powersgd"
-    """Sum low-rank factors of the gradient's matrices, with error feedback and warm start."""
+    """All-reduce low-rank factors of the gradient matrices, with error feedback and warm start."""
     matrix_rank: int = Field(default=2, ge=1)
-    """Columns of the factors: more keep more of the gradient and send more."""
+    """Rank of the factors; a higher rank keeps more of the gradient and sends more bytes."""
     start_step: int = Field(default=10, ge=0)
-    """Steps that sum the whole gradient before compression begins."""
+    """Number of steps with a dense all-reduce before compression begins."""
     min_compression_rate: float = Field(default=2.0, gt=0.0)
     """Matrices whose factors are not smaller by more than this factor stay dense."""
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Local. ValueError where the tables [train] and [optimiser] do not fit this one."""
+        """Raise ValueError unless `train.dtype` is float32. Local."""
         require_float32(self.kind, train.dtype)
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Collective. The running exchange; ConfigError where the model is not float32."""
+        """Create the PowerSGD exchange; raise ConfigError unless it is float32. Collective."""
         from hpctrain.exchange.powersgd import PowerSgdExchange
 
         return PowerSgdExchange(self, context.flat, context.comm)
 
 
 class Quantise(ExchangeTable):
-    """[exchange] kind = "quantise": few bits per entry of the gradient."""
+    """Configuration of sign or QSGD gradient quantization: [exchange] kind = "quantise"."""
 
     kind: Literal["quantise"] = "quantise"
-    """Gather quantised gradients from all ranks and add them up, with error feedback."""
+    """All-gather quantized gradients from all ranks and sum them, with error feedback."""
     scheme: Literal["sign", "qsgd"] = "sign"
-    """Signs with the mean magnitude, or levels drawn at random between zero and the largest."""
+    """sign: signs times the mean magnitude. qsgd: stochastic rounding to levels between zero and
+    the largest magnitude.
+    """
     bits: Literal[1, 2, 4, 8] = 1
-    """Per entry: 1 with scheme "sign"; 2, 4 or 8 with "qsgd"."""
+    """Bits per element: 1 with scheme "sign"; 2, 4 or 8 with "qsgd"."""
     chunk: int = Field(default=512, ge=32, multiple_of=32)
-    """Entries that share a scale; 4 bytes each."""
+    """Number of elements that share one 4-byte scale."""
     feedback: bool = True
-    """Keep what is rounded away for later steps; without it, it is lost."""
+    """Keep the rounding error for later steps (error feedback); otherwise it is lost."""
 
     @model_validator(mode="after")
     def _bits_of_scheme(self) -> Quantise:
@@ -494,47 +499,47 @@ class Quantise(ExchangeTable):
         return self
 
     def require_fit(self, train: Train, optimiser: OptimiserConfig) -> None:
-        """Local. ValueError where the tables [train] and [optimiser] do not fit this one."""
+        """Raise ValueError unless `train.dtype` is float32. Local."""
         require_float32(self.kind, train.dtype)
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Collective. The running exchange; ConfigError where the model is not float32."""
+        """Create the quantized exchange; raise ConfigError unless it is float32. Collective."""
         from hpctrain.exchange.quantise import QuantiseExchange
 
         return QuantiseExchange(self, context.flat, context.comm)
 
 
 class Delayed(ExchangeTable):
-    """[exchange] kind = "delayed"."""
+    """Configuration of an all-reduce that is applied steps later: [exchange] kind = "delayed"."""
 
     kind: Literal["delayed"] = "delayed"
-    """Apply the sum of an earlier step, so that nobody waits for this one's."""
+    """Apply an earlier step's summed gradient, so that no rank waits for the current all-reduce."""
     delay: int = Field(default=1, ge=1)
-    """Steps between taking a gradient and applying it."""
+    """Number of steps between computing a gradient and applying it."""
 
     @property
     def steps_late(self) -> int:
-        """`delay`."""
+        """Number of steps between computing a gradient and applying it: the key `delay`."""
         return self.delay
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Collective. The running exchange."""
+        """Create the delayed all-reduce exchange. Collective."""
         from hpctrain.exchange.delayed import DelayedExchange
 
         return DelayedExchange(context.flat, context.comm.duplicate(), self.delay)
 
 
 class NoExchange(ExchangeSettings):
-    """[exchange] kind = "none": gradients stay on their rank."""
+    """Configuration for training without a gradient exchange: [exchange] kind = "none"."""
 
     kind: Literal["none"] = "none"
-    """Every rank is a replica of its own."""
+    """Exchange no gradients: every rank is a separate replica."""
 
     gives: ClassVar[Literal["gradient"]] = "gradient"
     scope: ClassVar[Literal["rank"]] = "rank"
 
     def build(self, context: ExchangeContext) -> Exchange:
-        """Local. The running exchange."""
+        """Create the exchange that leaves each gradient on its rank. Local."""
         from hpctrain.exchange.no_exchange import OwnGradient
 
         return OwnGradient(context.flat)
@@ -544,4 +549,4 @@ ExchangeConfig = Annotated[
     Dense | Topk | Auto | PowerSgd | Quantise | Delayed | NoExchange | ExchangeTable,
     Kinds("exchange", default="dense"),
 ]
-"""The table [exchange]."""
+"""The [exchange] section: the union of all configuration classes, selected by `kind`."""

@@ -1,4 +1,4 @@
-"""What an exchange is built from."""
+"""`ExchangeContext`: the model, communicator and optimizer that an exchange is built from."""
 
 from __future__ import annotations
 
@@ -16,41 +16,40 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ExchangeContext:
-    """Where an exchange works."""
+    """The model, communicator and optimizer settings passed to an exchange's `build` method."""
 
     flat: FlatModel
     """The model; exchanges read and overwrite its flat gradient."""
     comm: Communicator
-    """The ranks that take part; an exchange works on splits of it."""
+    """The participating ranks; an exchange communicates on splits or duplicates of it."""
     make_reducer: Callable[..., DenseReducer | None]
-    """(dense_backend, wire_dtype, one name per bucket, scatter=..., comm=...) -> what sums buckets;
-    collective, as `make_reducer` in `transport/dense_reducer.py`."""
+    """Factory of the reducer that all-reduces buckets: (dense_backend, wire_dtype, bucket names,
+    scatter=..., comm=...). Collective; see `make_reducer` in `transport/dense_reducer.py`.
+    """
     optimiser: OptimiserConfig | None = None
-    """The update rule that follows, or that an exchange which gives updates applies itself; None
-    for a loop of one's own, which looks for inf and NaN right before its update."""
+    """Configuration of the optimizer that runs after the exchange, or that the exchange applies
+    itself. None in a custom training loop, which checks for inf and NaN just before its update.
+    """
     divisor: Callable[[], Generator[Handle, None, int]] | None = None
-    """In a loop of one's own: what the gradient of the step under way is to be divided by before an
-    entry of it is held back. It waits until all ranks have begun their backward pass."""
+    """In a custom training loop, returns the number by which this step's gradient must be divided
+    before it enters a residual. It yields handles until all ranks have started backward.
+    """
     moved: bool = False
-    """Whether the parameters may lie elsewhere until the backward passes of a step have ended."""
+    """True if the parameters may be temporarily shifted until a step's backward passes end."""
 
     @property
     def on_host(self) -> bool:
-        """Whether the gradients lie in the memory of the host."""
+        """True if the gradients are in CPU memory."""
         return self.flat.grads_P.device.type == "cpu"
 
     def local_rule(
-        self,
-        gives: Literal["update", "gradient"],
-        parties: int,
-        *,
-        feedback: bool,
-        masking: bool,
+        self, gives: Literal["update", "gradient"], parties: int, *, feedback: bool, masking: bool
     ) -> LocalRule:
-        """What of the optimiser's rule comes before selection, for updates. Local.
+        """Return the part of the optimizer's rule that is applied before top-k selection. Local.
 
-        That is all of SGD; of AdamW its first moment, never masked, while `SecondMoment` holds the
-        second and its decay acts on the parameters.
+        That is all of SGD. For AdamW it is the first moment, never masked; `AdamSecondMoment` holds
+        the second, and the weight decay acts on the parameters. With `gives = "gradient"` it is
+        only error feedback. `parties` is the number of compression groups.
         """
         from hpctrain.compress.error_feedback import LocalRule
 

@@ -1,17 +1,18 @@
-"""Delayed exchange: the sum of a step's gradients is applied `delay` steps later.
+"""Delayed exchange: each step's all-reduced gradient is applied `delay` steps later.
 
-    at step t:  agree that every grad_r(w_t) is finite, and so their sum
-                begin the sum over ranks of grad_r(w_t)
+    at step t:  check on all ranks that every grad_r(w_t), and so their sum, is finite
+                start the all-reduce of grad_r(w_t)
                 grad <- the sum over ranks of grad_r(w_{t - d})
 
-The sum has d = `delay` steps to arrive, so nobody waits for the network as long as it takes no
-longer than they do. The first d steps only begin sums and leave the parameters alone; the sums of
-the last d steps are never applied. A delay makes large step sizes diverge: [lr] kind = "stich"
-lowers them by the rule for it. Memory: d copies of the gradient. The agreement is 8 bytes that each
-step waits for: what is under way, and in a checkpoint, can always be applied.
+The all-reduce has d = `delay` steps to complete, so no rank waits for the network unless it takes
+longer than that. The first d steps only start all-reduces and leave the parameters unchanged; the
+sums of the last d steps are never applied. A delay makes large learning rates diverge; [lr] kind =
+"stich" lowers them accordingly. Memory: d copies of the gradient. The finiteness check is a
+blocking all-reduce of 8 bytes, which guarantees that every in-flight or checkpointed gradient can
+be applied.
 
-Source: delayed gradients with bounded delay are those of Stich, Mohtashami, Jaggi 2021, arXiv
-2103.02351, algorithm 2, here with a constant delay on all ranks.
+Source: the delayed gradients with bounded delay of Stich, Mohtashami, Jaggi 2021, arXiv 2103.02351,
+algorithm 2, here with the same constant delay on all ranks.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ from hpctrain.transport.pinned_memory import host_buffer
 
 
 class DelayedExchange(Exchange):
-    """Runs the delayed exchange.
+    """All-reduces each gradient in the background and applies it `delay` steps later.
 
     Args:
         flat: The model; its flat gradient is replaced by an earlier step's sum.
-        comm: The ranks that take part, for this object alone.
-        delay: Steps.
+        comm: The participating ranks; no other object may use this communicator.
+        delay: The delay in steps.
     """
 
     current = -1
@@ -46,18 +47,18 @@ class DelayedExchange(Exchange):
         self._flat, self._comm, self._delay = flat, comm, delay
         self._under_way: deque[tuple[Tensor, Handle | None]] = deque()
         self._unreached: deque[Sequence[int]] = deque()
-        """Of each sum under way, the parameters that no loss had reached."""
+        """For each in-flight sum, the indices of the parameters that received no gradient."""
         self._spare: list[Tensor] = []
         self._arrives = False
-        """Whether there is a sum to apply in this step."""
+        """True if an earlier step's sum is applied in this step."""
         self.algorithm = f"{comm.algorithm}, applied {delay} step(s) later"
         self.bucket_names = ["gradient"]
 
     def finish(self) -> bool:
-        """Collective. Agree on this step's gradients; wait for the sum of `delay` steps ago.
+        """Check this step's gradients, and wait for the sum from `delay` steps ago. Collective.
 
         Returns:
-            Whether the sum of this step's gradients will be finite.
+            True if the sum of this step's gradients will be finite.
         """
         self._flat.adopt_gradients()
         self._arrives = len(self._under_way) == self._delay
@@ -73,13 +74,13 @@ class DelayedExchange(Exchange):
         return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Collective. Begin this step's sum; the flat gradient becomes the one that has arrived.
+        """Start this step's all-reduce, and put the delayed sum in the gradient. Collective.
 
-        Without `keep` the flat gradient stays, and so does what is under way.
+        Without `keep`, the flat gradient and the in-flight sums are unchanged.
 
         Returns:
-            What no loss had reached when the gradient that has arrived was taken; all parameters
-            in the first steps, in which none arrives.
+            Indices of the parameters that were unused when the delayed gradient was computed; all
+            parameters in the first steps, in which no sum is due.
         """
         if not keep:
             return ()
@@ -98,38 +99,43 @@ class DelayedExchange(Exchange):
         return self._unreached.popleft()
 
     def close(self) -> None:
-        """Collective. Wait for what is under way."""
+        """Wait for all in-flight all-reduces. Collective."""
         self._complete()
 
     def state(self) -> State:
-        """The sums under way, oldest first, equal on all ranks. Collective: waits for them."""
+        """Wait for the in-flight sums and return them for a checkpoint. Collective.
+
+        They are ordered oldest first, and are identical on all ranks.
+        """
         self._complete()
         sums = {f"sum.{i}": Placed(grads_P) for i, (grads_P, _) in enumerate(self._under_way)}
         for index, unreached in enumerate(self._unreached):
             if unreached:
-                left_out = torch.zeros(len(self._flat.parameters), device="cpu")
-                left_out[list(unreached)] = 1.0
-                sums[f"unreached.{index}"] = Placed(left_out)
+                unused_mask = torch.zeros(len(self._flat.parameters), device="cpu")
+                unused_mask[list(unreached)] = 1.0
+                sums[f"unreached.{index}"] = Placed(unused_mask)
         return State(sums, {"delay": self._delay})
 
     def load_state(self, state: State) -> None:
-        """Take the sums back. Local.
+        """Restore the in-flight gradient sums from a checkpoint. Local.
 
         Raises:
-            ConfigError: they are of another delay.
+            ConfigError: they were saved with another delay.
         """
         if state.counters.get("delay") != self._delay:
             raise ConfigError(
-                f"the checkpoint has gradients under way for exchange.delay = "
+                f"the checkpoint has in-flight gradients for exchange.delay = "
                 f"{state.counters.get('delay')}; this run has {self._delay}. Resume with the "
                 "[exchange] table the run was started with"
             )
         self._under_way.clear()
         self._unreached.clear()
         for index in range(sum(name.startswith("sum.") for name in state.tensors)):
-            left_out = state.tensors.get(f"unreached.{index}")
+            unused_mask = state.tensors.get(f"unreached.{index}")
             self._unreached.append(
-                [] if left_out is None else torch.nonzero(left_out.tensor == 1.0).flatten().tolist()
+                []
+                if unused_mask is None
+                else torch.nonzero(unused_mask.tensor == 1.0).flatten().tolist()
             )
             sum_P = state.tensors[f"sum.{index}"].tensor.clone()
             if not all_finite(sum_P):  # hpctrain 0.1 saved such sums; they can never be applied
@@ -143,7 +149,7 @@ class DelayedExchange(Exchange):
 
 
 def _largest(values: Tensor) -> float:
-    """The largest magnitude; inf or NaN where there is one. Local."""
+    """Return the largest absolute value, or inf or NaN if there is one. Local."""
     if not values.numel():
         return 0.0
     low, high = torch.aminmax(values)

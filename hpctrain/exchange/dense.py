@@ -1,16 +1,16 @@
-"""Dense exchange: the gradient is summed over all ranks, bucket by bucket, during backward.
+"""Dense exchange: all-reduces the gradient bucket by bucket during the backward pass, like DDP.
 
     grad <- sum over ranks of grad_r        (grad_r already divided by the global sample count)
 
-The sum is a ring all-reduce (Horovod, MPI or NCCL underneath): each rank sends 2(P-1)/P times the
-gradient per step. Buckets start in index order, never in the order in which gradients happen to be
-ready, so every rank makes the same sequence of collective calls and the sums are bitwise
-reproducible; a bucket whose parameters got no gradient (unused parameter, rank without samples)
-starts in `finish` with zeros. A parameter larger than a bucket is summed in parts. Extra memory:
-none beyond the reducer's wire buffers.
+The sum is a ring all-reduce by Horovod, MPI or NCCL: each rank sends 2(P-1)/P times the gradient
+per step. Buckets start in index order, not in the order in which they become ready, so every rank
+issues the same sequence of collectives and the sums are bitwise reproducible. A bucket whose
+parameters received no gradient (an unused parameter, a rank without samples) starts in `finish`
+with zeros. A parameter larger than a bucket is all-reduced in parts. No memory is needed beyond the
+reducer's communication buffers.
 
-Source: Sergeev and Del Balso 2018 (arXiv 1802.05799) for the Horovod ring; the overlap of backward
-and communication by fixed buckets follows Li et al. 2020 (arXiv 2006.15704, section 3.2), with two
+Source: Sergeev and Del Balso 2018 (arXiv 1802.05799) for the Horovod ring. Overlapping backward and
+communication with fixed buckets follows Li et al. 2020 (arXiv 2006.15704, section 3.2), with two
 differences: buckets are never rebuilt, and they start in index order.
 """
 
@@ -44,16 +44,16 @@ if TYPE_CHECKING:
 
 
 def make_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
-    """Collective. The running exchange."""
+    """Create the dense exchange with its buckets and its all-reduce backend. Collective."""
     buckets = buckets_of(config, context.flat)
     names = [bucket.name for bucket in buckets]
-    rule = context.optimiser
-    scatter = rule is not None and rule.sharded
-    looks = rule is not None and context.on_host
+    flat, optimizer = context.flat, context.optimiser
+    scatter = optimizer is not None and optimizer.sharded
+    check_finite = optimizer is not None and context.on_host
     reducer: DenseReducer | None
-    rounding = None
+    residual = None
     if config.wire_bits:
-        reducer = rounding = _make_few_bits(config, buckets, context, names)
+        reducer = residual = _make_few_bits(config, buckets, context, scatter=scatter)
     else:
         wire = config.wire_dtype
         reducer = context.make_reducer(config.dense_backend, wire, names, scatter=scatter)
@@ -61,33 +61,28 @@ def make_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
     if reducer and reducer.name == "nccl":
         nccl = cast("GpuReducer", reducer)
         nccl.averages = averages = context.divisor is not None and not scatter
-        nccl.warm_up([context.flat.grads_P[bucket.start : bucket.stop] for bucket in buckets])
+        nccl.warm_up([flat.grads_P[bucket.start : bucket.stop] for bucket in buckets])
     if scatter:
         scattering = cast("ScatteringReducer | None", reducer)
-        return ShardedExchange(
-            context.flat, buckets, scattering, context.comm, looks=looks, rounding=rounding
-        )
-    exchange = DenseExchange(context.flat, buckets, reducer, looks=looks, rounding=rounding)
+        return ShardedExchange(flat, buckets, scattering, context.comm, check_finite, residual)
+    exchange = DenseExchange(flat, buckets, reducer, check_finite, residual)
     if averages:
         exchange.divided_by = context.comm.size
     return exchange
 
 
 def _make_few_bits(
-    config: Dense,
-    buckets: Sequence[Bucket],
-    context: ExchangeContext,
-    names: Sequence[str],
+    config: Dense, buckets: Sequence[Bucket], context: ExchangeContext, *, scatter: bool
 ) -> FewBitSums | GpuFewBitSums:
-    """Collective. By NCCL where that would carry full sums, and nodes have equally many ranks.
+    """Create the 4- or 16-bit reducer with error feedback, on NCCL or MPI. Collective.
 
-    Else by MPI, which also takes the parts of a divided optimiser.
+    NCCL is used if it would carry an unquantized all-reduce and all nodes have equally many ranks.
+    Otherwise MPI is used, which also supports the reduce-scatter of a sharded optimizer.
     """
     from hpctrain.exchange.int4_allreduce import FewBitSums
 
-    formats = config.wire_bits
-    scatter = context.optimiser is not None and context.optimiser.sharded
-    topology = context.comm.topology
+    formats, topology = config.wire_bits, context.comm.topology
+    names = [bucket.name for bucket in buckets]
     nodes = [topology.ranks_on(node) for node in range(topology.n_nodes)]
     if len(nodes) == 1:
         nodes = [(rank,) for rank in nodes[0]]
@@ -103,14 +98,16 @@ def _make_few_bits(
 
 
 class DenseExchange(Exchange):
-    """Runs the dense exchange of one model. Collective wherever the reducer is.
+    """All-reduces a model's gradient buckets while the backward pass runs.
+
+    Each method is collective if the reducer's corresponding method is.
 
     Args:
         flat: The model; its flat gradient is reduced in place.
-        buckets: From `buckets_of`.
-        reducer: Sums buckets over ranks; None on a single rank, where there is nothing to sum.
-        looks: Whether `finish` looks for inf and NaN. On a GPU the host would wait for it.
-        rounding: The reducer, where it keeps for later steps what rounding loses.
+        buckets: The result of `make_dense_buckets`.
+        reducer: All-reduces the buckets; None on a single rank.
+        check_finite: Check for inf and NaN in `finish`. On a GPU this forces a host sync.
+        residual: The reducer again, if it keeps its rounding errors for later steps.
     """
 
     starts_early = True
@@ -120,7 +117,6 @@ class DenseExchange(Exchange):
         flat: FlatModel,
         buckets: list[Bucket],
         reducer: DenseReducer | None,
-        *,
         looks: bool = True,
         rounding: Rounding | None = None,
     ) -> None:
@@ -133,81 +129,81 @@ class DenseExchange(Exchange):
 
     @property
     def current(self) -> int:
-        """The bucket that is being waited for, -1 when none."""
+        """Index of the bucket being waited for, or -1."""
         return self._reducer.current if self._reducer else -1
 
     def arm(self, lr: float = 1.0) -> None:
-        """Say that the next backward pass is the step's last. Local; `lr` is not used."""
+        """Make the next backward pass start the buckets' all-reduces; `lr` is unused. Local."""
         self._ready.arm()
 
     def disarm(self) -> None:
-        """Take `arm` back: the next backward pass only adds to the gradient. Local."""
+        """Cancel `arm`, so that the next backward pass only accumulates gradients. Local."""
         self._ready.disarm()
 
     def finish(self) -> bool:
-        """Collective. Wait for the sum; start buckets that backward did not complete.
+        """Start any remaining buckets, and wait for all all-reduces. Collective.
 
         Returns:
-            Whether the sum is finite, equal on all ranks; True where nobody looks.
+            True if the sum is finite or is not checked; identical on all ranks.
         """
         self._ready.finish()
         if self._reducer is not None:
             self._reducer.finish()
-        finite = not self._looks or self._is_finite()  # with rounding, this waits for a GPU
+        finite = not self._looks or self._is_finite()  # may wait for the GPU
         if self._rounding is not None:
             self._rounding.end_step()
         return finite
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Local. Keep what rounding lost, if anything does."""
+        """Commit this step's quantization residual, if the wire format has one. Local."""
         if keep and self._rounding is not None:
             self._rounding.commit([self._flat.slices[position] for position in unreached])
         return unreached
 
     def scale_residual(self, factor: float) -> None:
-        """Multiply the residual in place, so that a trial of wire formats goes on. Local."""
+        """Scale the residual in place, without restarting a trial of wire formats. Local."""
         if self._rounding is not None:
             self._rounding.residual_N.mul_(factor)
 
     def remember(self) -> None:
-        """As `Exchange.remember`, with nothing copied. Local."""
+        """Snapshot the quantization residual for `undo`, without copying it. Local."""
         if self._rounding is not None:
             self._rounding.remember()
 
     def undo(self) -> None:
-        """As `Exchange.undo`. Local."""
+        """Roll the quantization residual back to its snapshot, and drop the snapshot. Local."""
         if self._rounding is not None:
             self._rounding.undo()
             self._rounding.forget()
 
     def forget(self) -> None:
-        """As `Exchange.forget`. Local."""
+        """Drop the snapshot of the quantization residual. Local."""
         if self._rounding is not None:
             self._rounding.forget()
 
     def state(self) -> State:
-        """Local. What rounding lost and later steps send, as `undo` leaves it."""
+        """Return the quantization residual for a checkpoint, as `undo` would leave it. Local."""
         return super().state() if self._rounding is None else self._rounding.state()
 
     def load_state(self, state: State) -> None:
-        """Local. Take it back."""
+        """Restore the quantization residual from a checkpoint, if there is one. Local."""
         if self._rounding is None:
             super().load_state(state)
         else:
             self._rounding.load_state(state)
 
     def tally(self) -> dict[str, float]:
-        """Return the reducer's numbers of the last step, for metrics.jsonl. Local."""
+        """Return the reducer's metrics of the last step, for metrics.jsonl. Local."""
         return reducer_tally(self._reducer)
 
     def close(self) -> None:
-        """Collective. Remove the hooks and end the reducer's threads."""
+        """Remove the gradient hooks and stop the reducer's threads. Collective."""
         self._ready.close()
         if self._reducer is not None:
             self._reducer.close()
 
     def _is_finite(self) -> bool:
-        """Whether the sum is."""
+        """Return True if the all-reduced gradient contains no inf or NaN."""
         return all_finite(self._flat.grads_P)
 
     def _start(self, index: int) -> None:
@@ -216,14 +212,14 @@ class DenseExchange(Exchange):
 
 
 class ShardedExchange(DenseExchange):
-    """A dense exchange that leaves each rank its part of every bucket's sum, and no more.
+    """Reduce-scatters each gradient bucket for a sharded optimizer (ZeRO stage 1).
 
-    With the parameters that go back after the update it moves what an all-reduce does.
+    Together with the all-gather of the updated parameters, it sends as many bytes as an all-reduce.
 
     Args:
-        flat, buckets, looks, rounding: As of `DenseExchange`.
-        reducer: Made with `scatter`; None on a single rank, whose part is the whole.
-        comm: The ranks that take part.
+        flat, buckets, check_finite, residual: See `DenseExchange`.
+        reducer: A reducer created with `scatter`; None on a single rank, which owns everything.
+        comm: The participating ranks.
     """
 
     def __init__(
@@ -232,41 +228,43 @@ class ShardedExchange(DenseExchange):
         buckets: list[Bucket],
         reducer: ScatteringReducer | None,
         comm: Communicator,
-        *,
-        looks: bool = True,
-        rounding: Rounding | None = None,
+        looks: bool,
+        rounding: Rounding | None,
     ) -> None:
-        super().__init__(flat, buckets, reducer, looks=looks, rounding=rounding)
+        super().__init__(flat, buckets, reducer, looks, rounding)
         self._scattering, self._comm = reducer, comm
         self._params = [flat.params_P[bucket.start : bucket.stop] for bucket in buckets]
-        mine = []
+        local = []
         for bucket in buckets:
             start, stop = shard_bounds(bucket.stop - bucket.start, comm.rank, comm.size)
             if start < stop:
-                mine.append(slice(bucket.start + start, bucket.start + stop))
-        self._mine = sorted(mine, key=lambda where: where.start)
+                local.append(slice(bucket.start + start, bucket.start + stop))
+        self._mine = sorted(local, key=lambda region: region.start)
         self.shard = ParameterShard(self._mine, comm)
 
     def spread(self) -> None:
-        """Collective. Every rank's part of the updated parameters reaches all."""
+        """All-gather every rank's shard of the updated parameters. Collective."""
         if self._scattering is not None:
             self._scattering.spread(self._params)
 
     def _is_finite(self) -> bool:
-        """Collective. Whether every rank's part of the sum is."""
-        parts = [self._flat.grads_P[where] for where in self._mine]
-        sums = [part.sum() for part in parts]  # read together: a GPU is waited for once
-        here = not sums or all_finite(torch.stack(sums)) or all(map(all_finite, parts))
-        finite = np.array([here], np.uint8)
+        """Return True if every rank's shard of the summed gradient is finite. Collective."""
+        parts = [self._flat.grads_P[region] for region in self._mine]
+        sums = [part.sum() for part in parts]  # read together, in one host sync
+        local_finite = not sums or all_finite(torch.stack(sums)) or all(map(all_finite, parts))
+        finite = np.array([local_finite], np.uint8)
         self._comm.allreduce(finite, "min")
         return bool(finite[0])
 
 
 def buckets_of(config: Dense, flat: FlatModel) -> list[Bucket]:
-    """The model's buckets under these settings, equal on all ranks. Local."""
+    """Split the model's gradient into the buckets of the dense exchange. Local.
+
+    The result is identical on all ranks.
+    """
     sizes: Sequence[int] = [s.stop - s.start for s in flat.slices]
     on_gpu = flat.grads_P.is_cuda and config.dense_backend in ("auto", "nccl")
     default_mib = 25.0 if on_gpu else 4.0
-    most_mib = default_mib if config.bucket_mib is None else config.bucket_mib
-    itemsize, most = flat.grads_P.element_size(), int(most_mib * 2**20)
-    return cut_large(make_buckets(flat.names, sizes, itemsize, most), itemsize, most)
+    bucket_mib = default_mib if config.bucket_mib is None else config.bucket_mib
+    itemsize, limit = flat.grads_P.element_size(), int(bucket_mib * 2**20)
+    return cut_large(make_buckets(flat.names, sizes, itemsize, limit), itemsize, limit)

@@ -1,24 +1,24 @@
-"""Dense sums in few bits: `exchange.wire_dtype = "int4"` or "auto".
+"""Quantized dense all-reduce with error feedback over MPI: `wire_dtype = "int4"` or "auto".
 
-Of each bucket, with g the mean gradient's part of this rank and e what waits here:
+For each bucket, with g this rank's share of the mean gradient and e its residual:
 
-    a    <- sum over the node's ranks of g, each rank taking a part of it; a <- a + e
-    sent <- each node's slices of a, in few bits, to the node that owns them
-    S    <- own slice of a, as it is, + what arrives, in rank order
-    g    <- S in few bits, from its owner to all
-    e    <- what rounding lost: of the slices sent, and of S at its owner
+    a    <- sum of g over the node's ranks, each of which handles one part; a <- a + e
+    sent <- each slice of a, quantized, goes to the node that owns it (reduce-scatter)
+    S    <- the owner's slice of a, unrounded, + the received slices, in rank order
+    g    <- S, quantized, from its owner to all nodes (all-gather)
+    e    <- the rounding errors of the sent slices, and of S at its owner
 
-So both ways carry few bits, and all ranks end with the same bits. Nothing is lost: the sum over
-ranks of e, plus g, is what e was before plus the gradients. Where there is one node, and where each
-rank updates a part of the parameters (`optimiser.sharded`), every rank stands for a node; with the
-latter S stays with its owner and is not rounded.
+Both directions are quantized, and all ranks end with bitwise identical gradients. Nothing is lost:
+the sum of e over ranks, plus g, equals the previous e plus the gradients. On a single node, and
+with `optimiser.sharded`, every rank acts as a node; with the latter, S stays with its owner and is
+not rounded.
 
-A node sends 2 (N-1)/N times the gradient in few bits. Memory: two floats for each entry of a rank's
-part. On a GPU the gradient passes through the memory of the host.
+A node sends 2 (N-1)/N times the quantized gradient. Memory: two floats per element of a rank's
+part. A GPU gradient passes through host memory.
 
-Source: Tang et al. 2019, DoubleSqueeze (arXiv 1905.05957, Algorithm 1): both roundings keep their
-error. Two differences: every node is the server of its slices, and the owner's error waits with its
-own gradient.
+Source: Tang et al. 2019, DoubleSqueeze (arXiv 1905.05957, Algorithm 1): both quantizations keep
+their error. Two differences: every node is the server for its slices, and the owner's error goes
+into the same residual as its own gradient.
 """
 
 from __future__ import annotations
@@ -45,33 +45,36 @@ from hpctrain.transport.half_allreduce import BucketSum
 from hpctrain.transport.pinned_memory import HostCopy
 
 _TO_PART, _TO_MATES = range(2)
-"""Tags inside a node."""
+"""Message tags within a node."""
 
 
 class Rounding(Residual[Tensor]):
-    """What rounding lost in parts of the gradient, sent with the next steps. Local to make.
+    """The error-feedback residual of a quantized all-reduce, and its choice of wire format.
+
+    Construction is collective if there are several formats, otherwise local.
 
     Args:
-        formats: Bits per entry: 16 or 4. Of several the fastest is found out.
-        comm: The ranks that take part. Collective.
-        mine: This rank's part of each bucket, in the flat gradient and in the residual.
-        size: Of the residual, which may have room between the parts.
-        party: What adds up its ranks' gradients before it rounds, and how many there are.
-        device: Where the residual lies.
+        formats: Bits per element, 16 or 4. If there are several, the fastest is found by timing.
+        comm: The participating ranks.
+        regions: This rank's part of each bucket, as slices of the flat gradient and the residual.
+        size: Length of the residual, which may have padding between the parts.
+        group: The index of this rank's compression group (the ranks that sum their gradients
+            before quantizing), and the number of groups.
+        device: The device of the residual.
     """
 
     def __init__(
         self,
         formats: Sequence[int],
         comm: Communicator,
-        mine: Sequence[tuple[slice, slice]],
+        regions: Sequence[tuple[slice, slice]],
         size: int,
-        party: tuple[int, int],
+        group: tuple[int, int],
         device: torch.device | str = "cpu",
     ) -> None:
-        self._mine, self._party = mine, party
+        self._mine, self._party = regions, group
         self._bits = formats[0]
-        """Of the step under way."""
+        """Bits per element of the current step."""
         self._choice = WireChoice(formats, comm) if len(formats) > 1 else None
         self._next_bits: int | None = None
         """The format that `end_step` chose; None before the first step and after a resume."""
@@ -79,10 +82,10 @@ class Rounding(Residual[Tensor]):
         self._turns, self._squares = [self.residual_N], 0.0
 
     def _begin_step(self) -> None:
-        """Take the step's format and residual buffer. Local, since it runs inside backward."""
+        """Select the step's wire format and residual buffer. Local, as it runs inside backward."""
         self._next_N = self._next()
         if self._choice:
-            self._bits = self._next_bits or self._choice.next()  # whose first call is local
+            self._bits = self._next_bits or self._choice.next()  # first call is local
 
     def end_step(self) -> None:
         """Choose the next step's format, once the sums of this one have arrived. Collective.
@@ -94,37 +97,42 @@ class Rounding(Residual[Tensor]):
             self._next_bits = self._choice.next()
 
     def commit(self, unreached: Sequence[slice]) -> None:
-        """Local. The step counts: keep what rounding lost in it.
+        """Make this step's rounding errors the new residual. Local.
 
         Args:
-            unreached: Parts of the flat gradient that no loss reached: what waits there stays.
+            unreached: Slices of the flat gradient of unused parameters; their residual is kept.
         """
-        for where, held in self._mine:
+        for where, packed in self._mine:
             for outer in unreached:
                 start, stop = max(where.start, outer.start), min(where.stop, outer.stop)
                 if start < stop:
-                    kept = slice(held.start + start - where.start, held.start + stop - where.start)
-                    self._next_N[kept] = self.residual_N[kept]
+                    frozen = slice(
+                        packed.start + start - where.start, packed.start + stop - where.start
+                    )
+                    self._next_N[frozen] = self.residual_N[frozen]
         self.residual_N = self._next_N
 
     def state(self) -> State:
-        """Local. What waits as `undo` leaves it; conserved in sum when the parties change."""
+        """Return the residual, as `undo` would leave it, and the wire format. Local.
+
+        The sum of the residuals is conserved on a resume with another number of groups.
+        """
         spans = tuple(Span.whole(where.start, where.stop) for where, _ in self._mine)
-        waits_N = torch.cat([self.owed_N[held] for _, held in self._mine])
-        placed = Placed(waits_N, "pieces", "sum", Pieces(*self._party, spans))
+        residual_N = torch.cat([self.owed_N[packed] for _, packed in self._mine])
+        placed = Placed(residual_N, "pieces", "sum", Pieces(*self._party, spans))
         bits = self._choice.chosen if self._choice else self._bits
         return State({"residual": placed}, {"wire_bits": bits})
 
     def load_state(self, state: State) -> None:
-        """Local. Take it back; nothing waits where the run has summed in full until then."""
+        """Restore the residual from a checkpoint; zero if the run was unquantized so far. Local."""
         self.forget()
         self.residual_N.zero_()
         if state.tensors:
-            own = self.state()
-            take_back("dense", own, state)
-            parts = [self.residual_N[held] for _, held in self._mine]
-            waits = own.tensors["residual"].tensor.split([len(part) for part in parts])
-            for part, values in zip(parts, waits, strict=True):
+            live = self.state()
+            take_back("dense", live, state)
+            parts = [self.residual_N[packed] for _, packed in self._mine]
+            loaded = live.tensors["residual"].tensor.split([len(part) for part in parts])
+            for part, values in zip(parts, loaded, strict=True):
                 part.copy_(values)
             if self._choice:
                 self._choice.go_on_with(int(state.counters["wire_bits"] or 0))
@@ -132,13 +140,15 @@ class Rounding(Residual[Tensor]):
 
 
 class FewBitSums(Rounding):
-    """Sums buckets while backward computes, as a `ScatteringReducer`, and keeps what is lost.
+    """All-reduces gradient buckets in 4 or 16 bits over MPI during backward, with error feedback.
+
+    It implements `ScatteringReducer`. Construction is collective.
 
     Args:
-        formats: As of `Rounding`.
-        buckets: All of the flat gradient.
-        context: The model and its ranks. Collective.
-        scatter: Leave each rank its part of a sum only.
+        formats: The candidate bits per element.
+        buckets: The buckets of the entire flat gradient.
+        context: The model and its ranks.
+        scatter: Reduce-scatter: leave each rank only its shard of each sum.
     """
 
     name = "few bits"
@@ -155,42 +165,41 @@ class FewBitSums(Rounding):
         require_float32_model("dense", flat)
         self._scatter, self._divisor = scatter, context.divisor
         self._exact = BucketSum(self._comm.duplicate(), "native")
-        """Carries updated parameters."""
+        """All-gathers the updated parameters in full precision."""
         several_nodes = self._comm.topology.n_nodes > 1
         self._parties = Parties(self._comm, by_node=several_nodes and not scatter)
         self._sums = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
-        """Where the sum of each bucket goes."""
-        mine, size = [], 0
+        """The view of the flat gradient that receives each bucket's sum."""
+        regions, size = [], 0
         for bucket in buckets:
             start, stop = self._part(bucket.stop - bucket.start, self._parties.place)
-            held = slice(size, size := size + stop - start)
-            mine.append((slice(bucket.start + start, bucket.start + stop), held))
-        party = self._parties.mine, self._parties.count
-        super().__init__(formats, self._comm, mine, size, party)
+            packed = slice(size, size := size + stop - start)
+            regions.append((slice(bucket.start + start, bucket.start + stop), packed))
+        super().__init__(
+            formats, self._comm, regions, size, (self._parties.mine, self._parties.count)
+        )
         quantized = flat.n_params if self._parties.count > 1 else 0
         self._codes = {bits: Bfloat16() if bits == 16 else FourBits(quantized) for bits in formats}
-        self._pipeline = BucketPipeline(
-            threaded=flat.n_params >= THREADED_FROM and self._comm.any_thread,
-            device=flat.grads_P.device,
-        )
+        threaded = flat.n_params >= THREADED_FROM and self._comm.any_thread
+        self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
         self._arriving: list[tuple[Tensor, Tensor]] = []
-        """Of a gradient on a GPU: where sums go, and what they are on the host."""
-        found = " or ".join(f"{bits} ({code.kernel})" for bits, code in self._codes.items())
-        self.algorithm = f"{found} an entry, to owners, and their sums to all"
+        """For a GPU gradient: pairs of a bucket's device view and its sum on the host."""
+        description = " or ".join(f"{bits} ({codec.kernel})" for bits, codec in self._codes.items())
+        self.algorithm = f"{description} an entry, to owners, and their sums to all"
 
     @property
     def current(self) -> int:
-        """The bucket that is being waited for, -1 when none."""
+        """Index of the bucket being waited for, or -1."""
         return self._pipeline.current
 
     def start(self, index: int, bucket: Tensor) -> None:
-        """Collective. Begin the sum of one bucket, in order."""
+        """Start the quantized all-reduce of one bucket; call in index order. Collective."""
         if index == 0:
             self._begin_step()
         self._pipeline.start(index, self._sum(index, HostCopy(bucket)))
 
     def finish(self) -> None:
-        """Collective. Wait for all sums."""
+        """Wait for all buckets, and copy their sums back to the GPU if needed. Collective."""
         began = time.perf_counter()
         self._pipeline.finish()
         for target, sum_N in self._arriving:
@@ -199,72 +208,72 @@ class FewBitSums(Rounding):
         self._parties.count_into(self._comm.ledger, time.perf_counter() - began)
 
     def spread(self, vectors: Sequence[Tensor]) -> None:
-        """Collective, in place: each rank's part of each vector reaches all."""
+        """All-gather each rank's shard of each vector in place, unquantized. Collective."""
         self._exact.spread(vectors)
 
     def close(self) -> None:
-        """Collective. End the thread."""
+        """Stop the background thread that runs the buckets. Collective."""
         self._pipeline.close()
 
     @property
     def _code(self) -> FourBits | Bfloat16:
-        """Of the step under way."""
+        """The codec of the current step's wire format."""
         return self._codes[self._bits]
 
-    def _part(self, n: int, place: int | None) -> tuple[int, int]:
-        """Of a bucket of n entries, for the ranks at a place in their node; empty without one."""
-        return (0, 0) if place is None else shard_bounds(n, place, self._parties.places)
+    def _part(self, n: int, shard: int | None) -> tuple[int, int]:
+        """Return the range of a bucket of n elements that a shard covers; empty for None."""
+        return (0, 0) if shard is None else shard_bounds(n, shard, self._parties.places)
 
     def _sum(self, index: int, source: HostCopy) -> Iterator[Handle]:
-        """Collective. The sum of one bucket."""
-        parties, place = self._parties, self._parties.place
-        divisor = 1
-        if self._divisor is not None:
-            divisor = yield from self._divisor()
+        """All-reduce one bucket in quantized form, yielding handles to wait on. Collective."""
+        groups, shard = self._parties, self._parties.place
+        divisor = (yield from self._divisor()) if self._divisor else 1
         on_gpu = self._sums[index].is_cuda
         if on_gpu:
             yield source
         sum_N = source.read()
         if on_gpu:
             self._arriving.append((self._sums[index], sum_N))
-        parts = [sum_N[slice(*self._part(len(sum_N), p))] for p in range(parties.places)]
-        if parties.inside.size > 1:
+        parts = [sum_N[slice(*self._part(len(sum_N), p))] for p in range(groups.places)]
+        if groups.inside.size > 1:
             yield from self._add_mates(parts)
-        # Of each part, the messages that its owners write, one behind the other.
+        # One buffer per part, holding the messages of all owners of its slices.
         messages = [self._messages(part) for part in parts]
-        if place is not None:
-            held = self._mine[index][1]
-            acc_N = self._next_N[held]
-            torch.add(self.residual_N[held], parts[place], alpha=1 / divisor, out=acc_N)
-            slices = cut(acc_N, parties.count)
-            me = parties.across.rank
-            if parties.count > 1:
-                yield from to_owner(parties.across, self._code, slices)
-            if self._scatter or parties.count == 1:
-                cut(parts[place], parties.count)[me].copy_(slices[me])
-                slices[me].zero_()
+        if shard is not None:
+            packed = self._mine[index][1]
+            acc_N = self._next_N[packed]
+            torch.add(self.residual_N[packed], parts[shard], alpha=1 / divisor, out=acc_N)
+            slices = cut(acc_N, groups.count)
+            rank = groups.across.rank
+            if groups.count > 1:
+                yield from to_owner(groups.across, self._code, slices)
+            if self._scatter or groups.count == 1:
+                cut(parts[shard], groups.count)[rank].copy_(slices[rank])
+                slices[rank].zero_()
                 return
-            yield tell(parties.across, self._code, slices, messages[place][1])
-        if parties.inside.size > 1:
-            yield self._tell_mates([whole for whole, _ in messages])
-        for part, (_, told) in zip(parts, messages, strict=True):
-            for message, target in zip(told, cut(part, parties.count), strict=True):
+            yield tell(groups.across, self._code, slices, messages[shard][1])
+        if groups.inside.size > 1:
+            yield self._tell_mates([buffer for buffer, _ in messages])
+        for part, (_, by_owner) in zip(parts, messages, strict=True):
+            for message, target in zip(by_owner, cut(part, groups.count), strict=True):
                 self._code.add(message, target, to_zero=True)
 
     def _messages(self, part_N: Tensor) -> tuple[np.ndarray, list[np.ndarray]]:
-        """Room for what the owners of a part's slices say: all of it, and by owner."""
-        lengths = [self._code.message_bytes(len(own)) for own in cut(part_N, self._parties.count)]
-        whole = np.empty(sum(lengths), np.uint8)
-        return whole, np.split(whole, np.cumsum(lengths)[:-1])
+        """Allocate the all-gather buffer of one shard; return it and its view for each owner."""
+        lengths = [
+            self._code.message_bytes(len(piece)) for piece in cut(part_N, self._parties.count)
+        ]
+        buffer = np.empty(sum(lengths), np.uint8)
+        return buffer, np.split(buffer, np.cumsum(lengths)[:-1])
 
     def _add_mates(self, parts: Sequence[Tensor]) -> Iterator[Handle]:
-        """Collective over the node. Add the other ranks' gradients to this rank's part."""
-        inside, place = self._parties.inside, self._parties.place
-        mates = [rank for rank in range(inside.size) if rank != inside.rank]
-        arriving = [] if place is None else [torch.empty_like(parts[place]) for _ in mates]
+        """Add the node's other ranks' gradients to this rank's shard. Collective over the node."""
+        inside, shard = self._parties.inside, self._parties.place
+        peers = [rank for rank in range(inside.size) if rank != inside.rank]
+        arriving = [] if shard is None else [torch.empty_like(parts[shard]) for _ in peers]
         handles = [
-            inside.irecv(there.numpy(), rank, _TO_PART)
-            for there, rank in zip(arriving, mates, strict=False)
+            inside.irecv(received.numpy(), rank, _TO_PART)
+            for received, rank in zip(arriving, peers, strict=False)
         ]
         handles += [
             inside.isend(part.numpy(), owner, _TO_PART)
@@ -272,16 +281,16 @@ class FewBitSums(Rounding):
             if owner != inside.rank
         ]
         yield HandleGroup(handles)
-        for there in arriving:
-            parts[inside.rank].add_(there)
+        for received in arriving:
+            parts[inside.rank].add_(received)
 
     def _tell_mates(self, messages: Sequence[np.ndarray]) -> Handle:
-        """Collective over the node. Each part's messages reach all its ranks."""
+        """Start sending each shard's messages to all ranks of the node. Collective over it."""
         inside, handles = self._parties.inside, []
         for owner, message in enumerate(messages):
             if owner != inside.rank:
                 handles.append(inside.irecv(message, owner, _TO_MATES))
                 continue
-            mates = (rank for rank in range(inside.size) if rank != inside.rank)
-            handles += [inside.isend(message, rank, _TO_MATES) for rank in mates]
+            peers = (rank for rank in range(inside.size) if rank != inside.rank)
+            handles += [inside.isend(message, rank, _TO_MATES) for rank in peers]
         return HandleGroup(handles)

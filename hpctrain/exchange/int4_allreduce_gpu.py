@@ -1,9 +1,9 @@
-"""Dense sums in few bits between GPUs, as `few_bits.py`, without the host.
+"""Quantized dense all-reduce with error feedback over NCCL, without copies to the host.
 
-The ranks of a node first add up their gradients in full precision, each its part, so between nodes
-every GPU carries the bits of its own part. Everything is queued beside the backward pass. Slices
-end where chunks do, so the bits are not those of the sums by MPI, and each node must have as many
-ranks.
+The algorithm is that of `int4_allreduce.py`. The ranks of a node first reduce-scatter their
+gradients in full precision, so each GPU sends its own shard between nodes. All work is queued on a
+side stream during the backward pass. Slices are aligned to quantization chunks, so the results are
+not bitwise identical to those over MPI. All nodes must have equally many ranks.
 """
 
 from __future__ import annotations
@@ -25,18 +25,20 @@ from hpctrain.transport.communicator import GpuReducer, Handle
 from hpctrain.transport.communicator_base import timed
 
 _PATIENCE_S = 0.002
-"""How long the start of a bucket waits for the divisor before it lets backward continue."""
+"""Seconds that starting a bucket waits for the divisor before it lets backward continue."""
 
 
 class GpuFewBitSums(Rounding):
-    """Sums buckets while backward computes, as a `DenseReducer`, and keeps what is lost.
+    """All-reduces gradient buckets in 4 or 16 bits over NCCL during backward, with error feedback.
+
+    It implements `DenseReducer`. Construction is collective.
 
     Args:
-        formats: As of `Rounding`.
-        buckets: All of the flat gradient.
-        context: The model and its ranks. Collective.
-        reducer: What moves the bits.
-        parties: As of its `between`: each adds up its gradients before it rounds.
+        formats: The candidate bits per element.
+        buckets: The buckets of the entire flat gradient.
+        context: The model and its ranks.
+        reducer: The NCCL reducer that carries the messages.
+        groups: The ranks of each compression group, which sum their gradients before quantizing.
     """
 
     name = "few bits"
@@ -48,27 +50,30 @@ class GpuFewBitSums(Rounding):
         buckets: Sequence[Bucket],
         context: ExchangeContext,
         reducer: GpuReducer,
-        parties: Sequence[Sequence[int]],
+        groups: Sequence[Sequence[int]],
     ) -> None:
         flat, self._comm = context.flat, context.comm
         require_float32_model("dense", flat)
         self._reducer, self._divisor, self._divided_by = reducer, context.divisor, 1
-        self._links = links = reducer.between(parties)
+        self._links = links = reducer.between(groups)
         self._held: list[slice] = []
-        """This rank's part of each bucket in the residual, with what fills up its last slices."""
-        mine, size = [], 0
+        """This rank's shard of each bucket in the residual, including the padding to full chunks.
+        """
+        regions, size = [], 0
         for bucket in buckets:
             n = bucket.stop - bucket.start
             part = -(-n // (links.places * links.count * CHUNK)) * links.count * CHUNK
             start, stop = (min(n, place * part) for place in (links.place, links.place + 1))
-            held = slice(size, size + stop - start)
-            mine.append((slice(bucket.start + start, bucket.start + stop), held))
+            packed = slice(size, size + stop - start)
+            regions.append((slice(bucket.start + start, bucket.start + stop), packed))
             self._held.append(slice(size, size := size + part))
-        party = links.party, links.count
-        super().__init__(formats, self._comm, mine, size, party, flat.grads_P.device)
+        group = links.party, links.count
+        super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
         self._under_way = False
-        found = " or ".join(map(str, formats))
-        self.algorithm = f"{found} an entry, to owners, and their sums to all, by {reducer.name}"
+        description = " or ".join(map(str, formats))
+        self.algorithm = (
+            f"{description} an entry, to owners, and their sums to all, by {reducer.name}"
+        )
         self.algorithm += nccl_network.remark(context.comm.topology.n_nodes)
         self._deferred: list[tuple[int, Tensor]] = []
         """Buckets that are ready, but whose divisor has not arrived."""
@@ -100,7 +105,7 @@ class GpuFewBitSums(Rounding):
         self._under_way = False
 
     def close(self) -> None:
-        """Collective. End the transport, unless an exception left sums that nobody ends."""
+        """Close the NCCL reducer, unless an exception left all-reduces in flight. Collective."""
         if not self._under_way:
             self._reducer.close()
 
@@ -119,7 +124,7 @@ class GpuFewBitSums(Rounding):
         self._bits = formats[0]
 
     def _has_divisor(self, *, wait: bool) -> bool:
-        """Advance `ExchangeContext.divisor`, and return whether it is known. Collective."""
+        """Advance the all-reduce of the gradient divisor; return True once known. Collective."""
         deadline = time.perf_counter() + _PATIENCE_S
         while self._agreeing is not None:
             if self._handle is not None and wait:
@@ -142,27 +147,30 @@ class GpuFewBitSums(Rounding):
         self._deferred.clear()
 
     def _sum(self, index: int, bucket: Tensor) -> tuple[int, int]:
-        """Sum one bucket in place, and return the arguments of `_count`. Collective."""
-        links, held, (_, real) = self._links, self._held[index], self._mine[index]
-        whole = bucket.new_zeros(links.places * (held.stop - held.start))
-        whole[: len(bucket)] = bucket
-        part = links.part_of_sum(whole)
-        acc = self._next_N[held]
-        torch.add(self.residual_N[held], part, alpha=1 / self._divided_by, out=acc)
+        """All-reduce one bucket in place; return the byte counts for `_count_bytes`. Collective."""
+        links, packed, (_, real) = self._links, self._held[index], self._mine[index]
+        padded = bucket.new_zeros(links.places * (packed.stop - packed.start))
+        padded[: len(bucket)] = bucket
+        part = links.part_of_sum(padded)
+        acc = self._next_N[packed]
+        torch.add(self.residual_N[packed], part, alpha=1 / self._divided_by, out=acc)
         slices = acc.view(links.count, -1)
-        own = slices[links.party].clone()
-        leaving = self._written(slices)
-        found = self._read(links.swap(leaving))
-        found[links.party] = own
-        mine = slices[links.party : links.party + 1]
-        mine[0] = found.sum(0)
-        told = links.gather(self._written(mine), inside=False)
-        acc[real.stop - held.start :] = 0
-        bucket.copy_(self._read(links.gather(told, inside=True)).view(-1)[: len(bucket)])
-        return leaving.shape[1], 4 * len(part)
+        local = slices[links.party].clone()
+        outgoing = self._written(slices)
+        received = self._read(links.swap(outgoing))
+        received[links.party] = local
+        owned = slices[links.party : links.party + 1]
+        owned[0] = received.sum(0)
+        gathered = links.gather(self._written(owned), inside=False)
+        acc[real.stop - packed.start :] = 0
+        bucket.copy_(self._read(links.gather(gathered, inside=True)).view(-1)[: len(bucket)])
+        return outgoing.shape[1], 4 * len(part)
 
     def _written(self, x_PN: Tensor) -> Tensor:
-        """(slices, entries) -> (slices, bytes): scales, then codes. The rest stays in `x_PN`."""
+        """Quantize (slices, elements) to (slices, bytes); leave the rounding error in `x_PN`.
+
+        Each row of the result holds the scales, then the codes.
+        """
         if self._bits == 16:
             half_PN = x_PN.bfloat16()
             x_PN.sub_(half_PN)
@@ -172,7 +180,7 @@ class GpuFewBitSums(Rounding):
         return torch.cat([scales, codes_CB.reshape(len(x_PN), -1)], 1)
 
     def _read(self, message_PB: Tensor) -> Tensor:
-        """(slices, bytes) -> (slices, entries)."""
+        """Dequantize messages of shape (slices, bytes) to float32 (slices, elements)."""
         if self._bits == 16:
             return message_PB.view(torch.bfloat16).float()
         n_chunks = message_PB.shape[1] // (SCALE_BYTES + CODE_BYTES)
@@ -181,7 +189,7 @@ class GpuFewBitSums(Rounding):
         return entries(scales_C, codes.reshape(-1, CODE_BYTES)).view(len(scales), -1)
 
     def _count(self, message_bytes: int, part_bytes: int) -> None:
-        """What this rank sends: its slices and the sum of its own, and a part and more inside."""
+        """Add the bytes that this rank sent for one bucket, within and between nodes."""
         links = self._links
         between = 2 * (links.count - 1) * message_bytes
         inside = (links.places - 1) * (part_bytes + links.count * message_bytes)

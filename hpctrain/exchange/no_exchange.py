@@ -1,4 +1,4 @@
-"""No exchange: every rank trains on its own; `[[sync]]` rules reconcile the parameters."""
+"""No gradient exchange: each rank trains alone, and `[[sync]]` methods average the parameters."""
 
 from __future__ import annotations
 
@@ -7,15 +7,11 @@ from hpctrain.models.flat import FlatModel, all_finite
 
 
 class OwnGradient(Exchange):
-    """Leaves every gradient on its rank, and refuses one that is not finite. Local.
-
-    Args:
-        flat: The model.
-    """
+    """An exchange that communicates nothing and only checks for inf and NaN. Local."""
 
     def __init__(self, flat: FlatModel) -> None:
         self._flat = flat
 
     def finish(self) -> bool:
-        """Whether this rank's gradient is finite."""
+        """Return True if this rank's gradient is finite."""
         return all_finite(self._flat.grads_P)

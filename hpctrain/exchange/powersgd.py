@@ -1,38 +1,38 @@
-"""PowerSGD: every weight matrix crosses the network as two thin factors.
+"""PowerSGD exchange: all-reduces two low-rank factors instead of each gradient matrix.
 
-Per step and matrix, with G_r the (rows, columns) gradient of rank r, already divided by the global
-batch; every parameter of two or more dimensions is a matrix of shape[0] rows:
+Every parameter with two or more dimensions is treated as a matrix with shape[0] rows. With G_r the
+(rows, columns) gradient of rank r, already divided by the global batch size, each step computes:
 
     A_r <- G_r + E_r                           E_r: this rank's residual
     P   <- sum over ranks of A_r orth(Q)       (rows, k): first all-reduce
     P   <- orth(P);  Q_r <- A_r^T P            (columns, k)
     Q   <- sum over ranks of Q_r               second all-reduce
-    E_r <- A_r - P Q_r^T;   G <- P Q^T         the gradient given, equal on all ranks
+    E_r <- A_r - P Q_r^T;   G <- P Q^T         the resulting gradient, identical on all ranks
 
-k = min(`matrix_rank`, rows, columns). Q is where the next step's iteration starts (warm start).
-Parameters of one dimension, and matrices with (rows + columns) k `min_compression_rate` >= rows
-columns, stay dense and travel with the P factors in one buffer. The first `start_step` steps sum
-the whole gradient; so does one rank alone, where nothing is lost.
+k = min(`matrix_rank`, rows, columns). The next step's iteration starts from Q (warm start). 1-D
+parameters, and matrices with (rows + columns) k `min_compression_rate` >= rows columns, stay dense
+and share one buffer with the P factors. The first `start_step` steps all-reduce the full gradient,
+and a single rank never compresses.
 
-Error feedback is on the sum over ranks, and every factor in it is 1: sum of E_r + gradient given =
-sum of G_r + sum of the E_r before. Residuals are in units of the gradient, as in the paper: the lr
-of the step that sends them multiplies them.
+Error feedback conserves the sum over ranks without any scaling: sum of E_r + G = sum of G_r + sum
+of the previous E_r. Residuals are in units of the gradient, as in the paper, so they are multiplied
+by the learning rate of the step that sends them.
 
 Source: Vogels, Karimireddy, Jaggi 2019 (arXiv 1905.13727), Algorithms 1 and 2, with the choices of
-PyTorch's DDP hook (powerSGD_hook.py): both factors orthogonalised, which matrices are worth it,
-start after some dense steps. Differences: sums instead of means; the residual is A_r - P Q_r^T as
-in the paper, not A_r minus the mean over ranks as in the hook (equal in sum, but the hook's grows
-with the ranks' differences and loses bits); Householder QR instead of Gram-Schmidt; two all-reduces
-instead of three; residuals and Q are checkpointed.
+PyTorch's DDP hook (powerSGD_hook.py): both factors are orthogonalized, small matrices stay dense,
+and compression starts after some dense steps. Differences: sums instead of means; the residual is
+A_r - P Q_r^T as in the paper, not A_r minus the mean over ranks as in the hook (their sums are
+equal, but the hook's grows with the differences between ranks and loses precision); Householder QR
+instead of Gram-Schmidt; two all-reduces instead of three; residuals and Q are checkpointed.
 
-Cost per step: with F = 2 + dense entries + sum of rows k and H = sum of columns k, a rank sends
-2(P-1)/P * 4 (F + H) bytes on a ring, and multiplies and adds 4 k times per compressed entry (6 with
-the residual). Extra memory: the residual of every compressed entry, and F + 3 H. Everything is done
-in `finish` and `apply`, nothing during backward. On a GPU the factors are computed there and
-summed in host copies.
+Cost per step: with F = 2 + dense elements + sum of rows k and H = sum of columns k, a rank sends
+2(P-1)/P * 4 (F + H) bytes on a ring, and does 4 k multiply-adds per compressed element (6 with the
+residual). Extra memory: a residual for every compressed element, and F + 3 H. All work happens in
+`finish` and `apply`, none during backward. On a GPU the factors are computed on the device and
+all-reduced in host copies.
 
-Limits: the model is float32. Ranks agree bitwise where their CPUs (or GPUs) and thread counts are
-equal, since each computes orth and P Q^T for itself.
+Limits: the model must be float32. Each rank computes orth and P Q^T itself, so ranks agree bitwise
+only if their CPUs (or GPUs) and thread counts are the same.
 """
 
 from __future__ import annotations
@@ -43,11 +43,7 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from hpctrain.compress.lowrank import LowRank, factor_columns
-from hpctrain.exchange.compressed_base import (
-    HEADER,
-    CompressedExchange,
-    Parts,
-)
+from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, Parts
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.models.memory_format import as_matrix
@@ -59,44 +55,47 @@ if TYPE_CHECKING:
 
 
 class PowerSgdExchange(CompressedExchange):
-    """Runs PowerSGD for one float32 model, over a communicator of its own."""
+    """PowerSGD gradient exchange for a float32 model, on a duplicate of the communicator."""
 
     def __init__(self, config: PowerSgd, flat: FlatModel, comm: Communicator) -> None:
         self.bucket_names = ["dense parameters and P factors", "Q factors"]
         super().__init__(config.kind, flat, comm)
         self._start_step = config.start_step
-        most, rate = config.matrix_rank, config.min_compression_rate
-        columns = [factor_columns(shape, most, rate) for shape in flat.shapes]
+        max_rank, rate = config.matrix_rank, config.min_compression_rate
+        columns = [factor_columns(shape, max_rank, rate) for shape in flat.shapes]
         pairs = list(zip(flat.views(flat.grads_P), columns, strict=True))
         grads = [as_matrix(grad) for grad, k in pairs if k]
-        kept = [k for k in columns if k]
+        ks = [k for k in columns if k]
         compressed = (position for position, k in enumerate(columns) if k)
         self._matrix_of = {position: matrix for matrix, position in enumerate(compressed)}
-        where = list(zip(flat.slices, columns, strict=True))
-        self._dense = Parts(part for part, k in where if not k)
-        self._matrices = Parts(part for part, k in where if k)
-        n_p = sum(grad.shape[0] * k for grad, k in zip(grads, kept, strict=True))
+        regions = list(zip(flat.slices, columns, strict=True))
+        self._dense = Parts(part for part, k in regions if not k)
+        self._matrices = Parts(part for part, k in regions if k)
+        n_p = sum(grad.shape[0] * k for grad, k in zip(grads, ks, strict=True))
         self._first = flat.grads_P.new_zeros(HEADER + self._dense.n + n_p)
         self._dense_N, p_N = self._first[HEADER:].split([self._dense.n, n_p])
-        self._factors = LowRank(grads, kept, p_N)
+        self._factors = LowRank(grads, ks, p_N)
         self.algorithm = (
-            f"factors of rank {most} for {len(kept)} matrices, {self._dense.n:,} entries dense, "
+            f"factors of rank {max_rank} for {len(ks)} matrices, {self._dense.n:,} entries dense, "
             f"after {self._start_step} dense steps; {comm.algorithm}"
         )
 
     def finish(self) -> bool:
-        """Collective. Sum what the step sends; residuals and Q stay as they are until `apply`."""
+        """All-reduce the P and Q factors, and return True if all is finite. Collective.
+
+        The residuals and the warm-start Q do not change until `apply`.
+        """
         self._flat.adopt_gradients()
         grads_P, factors = self._flat.grads_P, self._factors
-        squares = vector_ops.dot(factors.residual_N, factors.residual_N)
+        residual_sq = vector_ops.dot(factors.residual_N, factors.residual_N)
         factors.begin()
         if self._whole:
             self._sum(0, grads_P)
             return all_finite(grads_P)
         self._dense.gather(grads_P, self._dense_N)
         factors.project()
-        # Not left to the products: where Q is zero they may skip an inf.
-        self._first[0], self._first[1] = float(not all_finite(grads_P)), squares
+        # Check explicitly: a matrix product may skip an inf where Q is zero.
+        self._first[0], self._first[1] = float(not all_finite(grads_P)), residual_sq
         self._sum(0, self._first)
         if not self._take_header(self._first):
             return False
@@ -105,9 +104,9 @@ class PowerSgdExchange(CompressedExchange):
         return all_finite(factors.q_sum_N)
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Local. Make the gradient, the residual and the next Q, or leave these two as they were.
+        """Reconstruct the gradient from the factors, and update the residual and Q. Local.
 
-        Without `keep` the flat gradient holds no gradient afterwards.
+        Without `keep`, the residual and Q are unchanged, and the flat gradient is left invalid.
         """
         if not keep:
             return unreached
@@ -121,17 +120,20 @@ class PowerSgdExchange(CompressedExchange):
         return unreached
 
     def state(self) -> State:
-        """Residuals per rank, conserved in sum when the ranks change in number; Q; steps."""
+        """Return this rank's residuals, the Q factors and the step count for a checkpoint.
+
+        The sum of the residuals is conserved on a resume with another world size.
+        """
         residual = self._waiting(self._factors.residual_N, self._matrices)
         return State({"residual": residual, "q": Placed(self._factors.q_N)}, {"steps": self._steps})
 
     @property
     def _whole(self) -> bool:
-        """Whether this step sums the whole gradient."""
+        """True if this step all-reduces the uncompressed gradient."""
         return self._steps < self._start_step or self._comm.size == 1
 
     def _sum(self, index: int, vector: Tensor) -> None:
-        """Collective. In place, over all ranks."""
+        """All-reduce a vector in place, through host memory if it is on a GPU. Collective."""
         self.current = index
         host = vector.cpu()
         self._comm.allreduce(host.numpy())

@@ -1,33 +1,33 @@
-"""Quantised exchange: every entry of the gradient crosses the network as 1 to 8 bits.
+"""Quantized exchange: all-gathers the gradient in 1 to 8 bits per element (signSGD or QSGD).
 
-Per step, with g_r the gradient of rank r, already divided by the global batch:
+With g_r the gradient of rank r, already divided by the global batch size, each step computes:
 
     a_r  <- g_r + e_r                      e_r: this rank's residual
-    sent <- read(write(a_r))               signs or levels, see compress/quantiser
+    sent <- decode(encode(a_r))            signs or levels, see compress/quantiser.py
     e_r  <- a_r - sent
-    g    <- sum over ranks of sent         added in rank order: bitwise equal on all ranks
+    g    <- sum over ranks of sent         added in rank order: bitwise identical on all ranks
 
-Parameters of one dimension or of less than a chunk are dense, summed in one buffer. One rank alone
-sends nothing and loses nothing: g is a_r, e_r is 0. `feedback = false` leaves e out.
+1-D parameters and those smaller than a chunk are all-reduced densely in one buffer. A single rank
+does not quantize: g is a_r, and e_r is 0. `feedback = false` omits e.
 
-Error feedback is on the sum over ranks, and every factor in it is 1: sum of e_r + g = sum of g_r +
-sum of the e_r before. Residuals are in units of the gradient: the lr of the step that sends them
-multiplies them.
+Error feedback conserves the sum over ranks without any scaling: sum of e_r + g = sum of g_r + sum
+of the previous e_r. Residuals are in units of the gradient, so they are multiplied by the learning
+rate of the step that sends them.
 
-Source: "sign": EF-signSGD, Karimireddy, Rebjock, Stich, Jaggi 2019 (arXiv 1901.09847, Algorithm 1),
-without the lr inside the residual; chunks instead of layers have a scale. "qsgd": Alistarh et al.
-2017 (arXiv 1610.02132, section 3), which has no feedback; with it the levels take their best scale
-instead of the unbiased one. The random numbers of a step follow from rank and step alone, so the
-step count is all that a resumed run needs of the generators.
+Source: "sign" is EF-signSGD, Karimireddy, Rebjock, Stich, Jaggi 2019 (arXiv 1901.09847, Algorithm
+1), without the learning rate inside the residual, and with a scale per chunk instead of per layer.
+"qsgd" is from Alistarh et al. 2017 (arXiv 1610.02132, section 3), which has no error feedback; with
+feedback, the levels use the least-squares scale instead of the unbiased one. The RNG is seeded from
+the rank and the step, so the step count is the only RNG state that a resumed run needs.
 
 Cost per step and rank, on rings: (P-1) chunks (4 + chunk bits / 8) + 2(P-1)/P * 4 (2 + dense
-entries) bytes: less than dense as long as P < 64 / bits, about (signs up to 60 ranks, 4 bits up to
-15). Every rank reads P messages. In the other known form each rank sums one slice, quantises the
-sum again and passes it on: 2(P-1)/P messages whatever P, fewer from 3 ranks on, for a second
-rounding and a second round trip; this method is here for comparison, and has one form only.
-Extra memory: 3 floats per quantised entry (residual, accumulator, sum), and P + 1 messages.
-Everything is done in `finish` and `apply`, nothing during backward, on the host: on a GPU the
-gradient is copied to the host and back. The model is float32.
+elements) bytes. That is less than a dense all-reduce while P is below about 64 / bits (signs up to
+60 ranks, 4 bits up to 15). Every rank decodes P messages. The alternative is a reduce-scatter and
+an all-gather with a second quantization and round trip: 2(P-1)/P messages for any P, which is fewer
+from 3 ranks on. This method exists for comparison and does not implement that. Extra memory: 3
+floats per quantized element (residual, accumulator, sum), and P + 1 messages. All work happens on
+the host in `finish` and `apply`, none during backward; a GPU gradient is copied to the host and
+back. The model must be float32.
 """
 
 from __future__ import annotations
@@ -39,11 +39,7 @@ import numpy as np
 import torch
 
 from hpctrain.compress.quantiser import Quantiser
-from hpctrain.exchange.compressed_base import (
-    HEADER,
-    CompressedExchange,
-    Parts,
-)
+from hpctrain.exchange.compressed_base import HEADER, CompressedExchange, Parts
 from hpctrain.models import vector_ops
 from hpctrain.models.flat import FlatModel, all_finite
 from hpctrain.state import Counter, State
@@ -54,23 +50,23 @@ if TYPE_CHECKING:
 
 
 class QuantiseExchange(CompressedExchange):
-    """Runs the quantised exchange of one float32 model, over a communicator of its own."""
+    """Sign or QSGD gradient exchange for a float32 model, on a duplicate of the communicator."""
 
     def __init__(self, config: Quantise, flat: FlatModel, comm: Communicator) -> None:
         self.bucket_names = ["dense parameters", "quantised parameters"]
         super().__init__(config.kind, flat, comm)
         self._config = config
-        coarse = [len(s) > 1 and s.numel() >= config.chunk for s in flat.shapes]
-        pairs = list(zip(flat.slices, coarse, strict=True))
-        self._dense = Parts(where for where, quantised in pairs if not quantised)
-        self._coarse = Parts(where for where, quantised in pairs if quantised)
+        is_quantized = [len(s) > 1 and s.numel() >= config.chunk for s in flat.shapes]
+        pairs = list(zip(flat.slices, is_quantized, strict=True))
+        self._dense = Parts(region for region, quantised in pairs if not quantised)
+        self._coarse = Parts(region for region, quantised in pairs if quantised)
         self._place_of: dict[int, slice] = {}
-        """Where the quantised parameters lie among themselves."""
-        at = 0
-        for position, (where, quantised) in enumerate(pairs):
+        """The slice of each quantized parameter in the packed buffer, by parameter index."""
+        offset = 0
+        for position, (region, quantised) in enumerate(pairs):
             if quantised:
-                self._place_of[position] = slice(at, at + where.stop - where.start)
-                at = self._place_of[position].stop
+                self._place_of[position] = slice(offset, offset + region.stop - region.start)
+                offset = self._place_of[position].stop
         self._quantiser = Quantiser(
             self._coarse.n, config.scheme, config.bits, config.chunk, not config.feedback
         )
@@ -86,7 +82,10 @@ class QuantiseExchange(CompressedExchange):
         )
 
     def finish(self) -> bool:
-        """Collective. Send, receive and add up; the residual stays as it is until `apply`."""
+        """Quantize, all-gather and sum the gradients; return True if finite. Collective.
+
+        The residual does not change until `apply`.
+        """
         self._flat.adopt_gradients()
         self._coarse.gather(self._flat.grads_P, self._acc)
         self._dense.gather(self._flat.grads_P, self._first[HEADER:])
@@ -96,8 +95,8 @@ class QuantiseExchange(CompressedExchange):
         self._first[0] = float(not finite)
         self._first[1] = vector_ops.dot(self._residual, self._residual)
         if finite and self._comm.size > 1:
-            random = np.random.default_rng((self._comm.rank, self._steps))
-            self._quantiser.write(self._acc.numpy(), self._message, random)
+            rng = np.random.default_rng((self._comm.rank, self._steps))
+            self._quantiser.write(self._acc.numpy(), self._message, rng)
         handles: list[Handle] = [
             self._comm.iallreduce(self._first.numpy()),
             self._comm.iallgather(self._message, self._messages),
@@ -105,7 +104,7 @@ class QuantiseExchange(CompressedExchange):
         for self.current, handle in enumerate(handles):
             handle.wait()
         self.current = -1
-        # What decides is equal on all ranks: a sum over them, and what all of them received.
+        # All ranks take the same branch: they read the same header and the same messages.
         if not self._take_header(self._first):
             return False
         total_N, acc_N = self._total.numpy(), self._acc.numpy()
@@ -116,9 +115,9 @@ class QuantiseExchange(CompressedExchange):
         return True
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
-        """Local. Fill in the gradient and take over the residual, or leave it as it was.
+        """Write the summed gradient to the model, and commit the new residual. Local.
 
-        Without `keep` the flat gradient holds no sum afterwards.
+        Without `keep`, the residual is unchanged, and the flat gradient does not hold the sum.
         """
         if not keep:
             return unreached
@@ -126,13 +125,16 @@ class QuantiseExchange(CompressedExchange):
         self._dense.scatter(self._first[HEADER:], self._flat.grads_P)
         if self._config.feedback:
             self._acc, self._residual = self._residual, self._acc
-            for where in (self._place_of[p] for p in unreached if p in self._place_of):
-                self._residual[where] = self._acc[where]
+            for region in (self._place_of[p] for p in unreached if p in self._place_of):
+                self._residual[region] = self._acc[region]
         self._steps += 1
         return unreached
 
     def state(self) -> State:
-        """Residuals per rank, conserved in sum when the ranks change in number; steps."""
+        """Return this rank's residual and the step count for a checkpoint.
+
+        The sum of the residuals is conserved on a resume with another world size.
+        """
         counters: dict[str, Counter] = {"steps": self._steps}
         if not self._config.feedback:
             return State(counters=counters)

@@ -27,16 +27,16 @@ from hpctrain.transport.pinned_memory import HostCopy
 _OUTLIER = 0.5
 """A step is an outlier if its clipping factor is less than this share of the usual one."""
 _RUNS, _RUN_LENGTH = 4096, 8
-"""A sample of the gradient has about so many runs of so many adjacent elements."""
+"""The gradient sample consists of about this many runs of this many adjacent elements."""
 _USUAL, _ENABLED = "usual_clip_factor", "scales_residual"
 """The names of a tensor and a counter in the exchange's state."""
 
 
 class ResidualClipping:
-    """Carries the clipping of a gradient over to the residual. All methods are local.
+    """Scales an exchange's error-feedback residual after an outlier gradient was clipped. Local.
 
     Args:
-        exchange: Without a residual in it, no method does anything.
+        exchange: The gradient exchange; if it has no residual, nothing is scaled.
     """
 
     def __init__(self, exchange: Exchange) -> None:
@@ -44,12 +44,12 @@ class ResidualClipping:
         self.enabled = _has_residual(exchange.state())
         self._usual = 1.0
         self._factor: float | HostCopy | None = None
-        """Of the last update, until `apply` has used it."""
+        """The clipping factor of the last update, until `scale_if_outlier` has used it."""
 
     def observe(self, before: float | Tensor | None, limit: float | Tensor | None) -> None:
-        """Note that a gradient of norm `before` was clipped to `limit`; None if it was not.
+        """Record that a gradient of norm `before` was clipped to `limit`; None if it was not.
 
-        This does not wait for a GPU. The last call before `apply` counts.
+        This does not wait for a GPU. Only the last call before `scale_if_outlier` counts.
         """
         if not self.enabled or before is None or limit is None:
             return
@@ -83,9 +83,9 @@ class ResidualClipping:
         return State(tensors, state.counters | {_ENABLED: True})
 
     def load_state(self, state: State) -> None:
-        """Restore the exchange and the usual clipping factor.
+        """Restore the exchange's state and the usual clipping factor from a checkpoint.
 
-        A run that an earlier release began continues without the scaling, and so keeps its bits.
+        A run started by an earlier release resumes without the scaling, to stay bitwise identical.
 
         Raises:
             ConfigError: the state is of another exchange.
@@ -99,19 +99,22 @@ class ResidualClipping:
 
 
 class LoopClipping(ResidualClipping):
-    """Finds the clipping factor of a custom training loop from the gradients. Local."""
+    """Residual clipping for a custom training loop, which clips its gradients itself. Local.
+
+    The clipping factor is inferred from the gradient norms after backward and before the update.
+    """
 
     _unclipped: Tensor | None = None
-    """`_sampled_norm` of the gradient that the last pass left, without the loss scale."""
+    """The sampled norm of the gradient after the last backward pass, without the loss scale."""
 
     def after_backward(self, flat: FlatModel, loss_scale: float) -> None:
-        """Measure the averaged gradient, before the loop can change it."""
+        """Record the averaged gradient's norm before the training loop can clip it."""
         if self.enabled:
             self._unclipped = _sampled_norm(flat.grads_P) / loss_scale
 
     @torch.no_grad()
     def before_update(self, flat: FlatModel, optimizer: Any) -> None:
-        """Measure the gradient again, as `optimizer` is about to use it."""
+        """Infer the clipping factor from the gradient that `optimizer` is about to use."""
         if self._unclipped is None:
             return
         for parameter in flat.parameters:  # the loop may have assigned the clipped gradients
@@ -124,7 +127,7 @@ class LoopClipping(ResidualClipping):
         self.observe(self._unclipped, norm)
 
     def replace_exchange(self, exchange: Exchange) -> None:
-        """Follow an exchange that was rebuilt for more parameters."""
+        """Switch to an exchange that was rebuilt because parameters were added."""
         self.exchange, self._unclipped = exchange, None
 
 
@@ -133,7 +136,7 @@ def _has_residual(state: State) -> bool:
 
 
 def _sampled_norm(gradient_P: Tensor) -> Tensor:
-    """Return the norm of an evenly spread sample, () float64 on their device. Local.
+    """Return the float64 norm of an evenly spaced gradient sample, on its device. Local.
 
     Clipping by norm scales all elements alike, so a sample shows the factor at almost no cost.
     """

@@ -1,16 +1,16 @@
-"""Chooses by measured time in how many bits gradients travel: `exchange.wire_dtype = "auto"`.
+"""Chooses 16 or 4 bits for the gradient all-reduce by timing both: `wire_dtype = "auto"`.
 
-    try:    one step in each format, at most `_ROUNDS` times. The lower median counts, of the
-            slowest rank. A format is left out when its steps after the first have cost a whole
-            step more than the fastest's: what takes twice as long is tried twice, a near one often
-    choose: of the formats that are at most `_SLOWER` times slower than the fastest, the one with
-            most bits
-    again:  when what the slower formats took is `_SHARE` of the time since
+    trial:  one step in each format, for at most `_MAX_ROUNDS` rounds; the slowest rank's lower
+            median counts. A format is dropped once its steps after the first have cost one full
+            step more than the fastest: one twice as slow is tried twice, a close one more often
+    choice: the format with the most bits among those at most `_MAX_SLOWDOWN` times slower than
+            the fastest
+    repeat: when the time lost to slower formats is `_TRIAL_TIME_SHARE` of the time since the trial
 
-A step is timed from the end of one gradient exchange to the end of the next, so what hides behind
-computing costs nothing. It may hold an evaluation or a save, so one step alone decides nothing. All
-formats share one residual, so a change loses nothing. Choices follow from seconds and are not
-repeatable; a resumed run goes on with its own.
+A step is timed from the end of one gradient exchange to the end of the next, so communication that
+overlaps computation costs nothing. That interval may include an evaluation or a checkpoint, so a
+single step never decides. All formats share one residual, so switching loses nothing. The choices
+depend on timing and are not reproducible; a resumed run continues with its last choice.
 """
 
 from __future__ import annotations
@@ -27,20 +27,23 @@ from hpctrain.transport.communicator import Communicator
 _SETTLING_STEPS = 5
 _ROUNDS = 20
 _SLOWER = 1.02
-"""More bits are worth so much time: with 4 a small `gpt` needed as many steps, known to within 3 %,
-and one four times as large 5 % more, with one seed."""
+"""The slowdown accepted for a format with more bits. With 4 bits a small `gpt` needed as many steps
+(to within 3 %), and one four times as large needed 5 % more (one seed).
+"""
 _SHARE = 0.01
 _LEAST_STEPS = 200
-"""Between two trials."""
+"""Minimum number of steps between two trials."""
 
 
 class WireChoice:
-    """The bits of each step. Collective to make; equal on all ranks.
+    """Times the wire formats and chooses each step's bits per element, the same on all ranks.
+
+    Construction is collective.
 
     Args:
-        formats: Bits per entry, most first.
-        comm: The ranks that take part.
-        clock: Seconds.
+        formats: The candidate bits per element, in descending order.
+        comm: The participating ranks.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -52,26 +55,29 @@ class WireChoice:
         self._clock = clock
         self._formats, self._comm = tuple(formats), comm.duplicate()
         self.chosen = self._formats[0]
-        """The bits of steps that try nothing."""
+        """Bits per element for the steps between trials."""
         self._steps = self._run(_SETTLING_STEPS)
         self._began: float | None = None
 
     def go_on_with(self, bits: int) -> None:
-        """Start anew with the choice of an earlier job, if it is one of these formats. Local."""
+        """Restart with the format chosen before a resume, if it is a candidate. Local."""
         known = bits in self._formats
         if known:
             self.chosen = bits
         self._steps, self._began = self._run(_LEAST_STEPS if known else _SETTLING_STEPS), None
 
     def next(self) -> int:
-        """Collective where a round of a trial ends, else local. The bits of the next step."""
+        """Time the step that just ended, and return the next step's bits per element.
+
+        Collective at the end of each round of a trial, otherwise local.
+        """
         before, self._began = self._began, self._clock()
         if before is None:
             return next(self._steps)
         return self._steps.send(self._began - before)
 
     def _run(self, wait: int) -> Generator[int, float, None]:
-        """Yields the bits of each step, and takes its seconds."""
+        """Yield each step's bits and receive its duration; the first trial follows `wait` steps."""
         while True:
             for _ in range(wait):
                 yield self.chosen
@@ -82,17 +88,19 @@ class WireChoice:
             wait = max(_LEAST_STEPS, math.ceil(lost_s / fastest_s / _SHARE))
 
     def _try(self) -> Generator[int, float, tuple[dict[int, float], dict[int, int]]]:
-        """As `_run`, for one trial. Returns, by format, the seconds of a step and its steps."""
-        left, seconds = self._formats, dict.fromkeys(self._formats, 0.0)
-        found: dict[int, list[float]] = {bits: [] for bits in left}
+        """Yield the bits of each trial step; return each format's step time and step count."""
+        active, seconds = self._formats, dict.fromkeys(self._formats, 0.0)
+        timings: dict[int, list[float]] = {bits: [] for bits in active}
         for done in range(_ROUNDS):
-            for bits in left:
-                found[bits].append((yield bits))
-            medians = np.array([median_low(found[bits]) for bits in left])
+            for bits in active:
+                timings[bits].append((yield bits))
+            medians = np.array([median_low(timings[bits]) for bits in active])
             self._comm.allreduce(medians, "max")
-            seconds.update(zip(left, medians.tolist(), strict=True))
+            seconds.update(zip(active, medians.tolist(), strict=True))
             fastest_s = medians.min()
-            left = tuple(bits for bits in left if done * (seconds[bits] - fastest_s) < fastest_s)
-            if len(left) == 1:
+            active = tuple(
+                bits for bits in active if done * (seconds[bits] - fastest_s) < fastest_s
+            )
+            if len(active) == 1:
                 break
-        return seconds, {bits: len(found[bits]) for bits in found}
+        return seconds, {bits: len(timings[bits]) for bits in timings}

@@ -1,14 +1,16 @@
-"""Optimisers on the flat parameter vector: SGD (momentum, Nesterov) and AdamW; and any of torch's.
+"""Optimizers for the flat parameter vector: SGD, AdamW, Muon, and any `torch.optim` class.
 
-The step size is not here: it comes with every `step(lr, batch)` from the table [lr].
+The learning rate is configured in [lr], and is passed to every `step(lr, batch)`.
 
-With `half_life_batch` = B0 the memory keeps its half-life in samples where the batch changes: an
-update of B samples takes momentum^(B / B0) (sgd) or b2^(B / B0) (adamw) in place of momentum or b2.
-AdamW then divides v by 1 - b2^(samples so far / B0), which is what its weights add up to. With sgd
-a gradient moves the parameters by lr / (1 - momentum) in all: a longer memory also moves farther.
+With `half_life_batch` = B0, the moments keep their half-life in samples when the batch size
+changes: an update of B samples uses momentum^(B / B0) (sgd) or b2^(B / B0) (adamw) instead of
+momentum or b2. AdamW then divides v by 1 - b2^(samples so far / B0), the sum of its weights. With
+sgd, a gradient moves the parameters by lr / (1 - momentum) in total, so a longer half-life also
+moves them farther.
 
-Source: Marek et al. 2025, arXiv 2507.07101: b2 at a constant half-life in tokens, b1 as it is. The
-same for the momentum of sgd, and the correction of v for a batch that changes, are ours.
+Source: Marek et al. 2025, arXiv 2507.07101, who keep the half-life of b2 constant in tokens and
+leave b1 unchanged. The same rule for SGD's momentum, and the bias correction of v for a changing
+batch size, are ours.
 """
 
 from __future__ import annotations

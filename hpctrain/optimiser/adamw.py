@@ -1,4 +1,4 @@
-"""AdamW on the flat parameter vector."""
+"""AdamW on the flat parameter vector, with torch's fused kernel."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from hpctrain.optimiser.param_shard import ParameterShard
 from hpctrain.state import Placed, State
 
 _Kind = tuple[float, float, float]
-"""Weight decay, updates missed and samples missed."""
+"""The values that a kernel group shares: weight decay, missed updates and missed samples."""
 
 
 class AdamWOptimiser(Optimiser):
-    """Runs [optimiser] kind = "adamw"; the keys of that table."""
+    """Fused AdamW on the flat parameter vector; the keyword arguments are keys of [optimiser]."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class AdamWOptimiser(Optimiser):
         self._decays = [weight_decay * (len(shape) >= 2) for shape in flat.shapes]
         self._groups: list[_Group] = []
         self._grouped_by: np.ndarray | None = None
-        """What parameters had missed when the groups were made."""
+        """The parameters' missed updates at the time when the kernel groups were built."""
 
     def _update(self, lr: float, batch: int | None) -> None:
         if self._grouped_by is None or not np.array_equal(self._grouped_by, self._missed):
@@ -47,8 +47,8 @@ class AdamWOptimiser(Optimiser):
             updates, factor = self._updates - group.missed, 1.0
             t = float(updates)
             if batch is not None:
-                # The kernel knows one number of updates for both corrections. It gets the t that
-                # makes b2'^t right, and the step size makes good what that does to 1 - b1^t.
+                # The kernel uses one step count for both bias corrections. Pass the t that makes
+                # b2'^t right, and compensate its effect on 1 - b1^t in the learning rate.
                 t = (self._samples - group.samples_missed) / batch
                 factor = (1.0 - self._b1**t) / (1.0 - self._b1**updates)
             group.before_R.fill_(t - 1.0)
@@ -72,10 +72,11 @@ class AdamWOptimiser(Optimiser):
             )
 
     def state(self) -> State:
-        """As `Optimiser.state`, with the updates that its bias correction counts. Local.
+        """Return the moments and the update counts for the bias correction. Local.
 
-        "counts" are the updates, and their samples with `half_life_batch`: a tensor, because
-        replicas differ in them. "missed" are those that a parameter took no part in, if any.
+        "counts" holds the number of updates, and of their samples with `half_life_batch`. It is a
+        tensor because replicas can differ. "missed" counts the updates that each parameter skipped,
+        if any did.
         """
         state = super().state()
         counts = torch.tensor([self._updates, self._samples], dtype=torch.float64)
@@ -85,44 +86,44 @@ class AdamWOptimiser(Optimiser):
         return state
 
     def _group(self) -> None:
-        """Put together what has the same decay and the same number of updates behind it."""
+        """Group the parameters that have the same weight decay and number of updates."""
         flat, self._grouped_by = self._flat, self._missed.copy()
         runs = _runs(flat, list(zip(self._decays, *self._missed.tolist(), strict=True)))
         self._groups = []
-        for kind in sorted({kind for _, kind in runs}):
-            owned = [place for run, other in runs if other == kind for place in self._owned(run)]
+        for key in sorted({key for _, key in runs}):
+            owned = [pair for run, other in runs if other == key for pair in self._owned(run)]
             if not owned:
                 continue
-            pieces = [
-                [vector[there] for there, _ in owned] for vector in (flat.params_P, flat.grads_P)
+            pieces = [[v[in_flat] for in_flat, _ in owned] for v in (flat.params_P, flat.grads_P)]
+            pieces += [
+                [vector[in_state] for _, in_state in owned] for vector in self.vectors.values()
             ]
-            pieces += [[vector[here] for _, here in owned] for vector in self.vectors.values()]
-            before_R = torch.zeros(len(owned), dtype=torch.float32, device=flat.params_P.device)
-            self._groups.append(_Group(pieces, before_R, list(before_R), *kind))
+            steps_R = torch.zeros(len(owned), dtype=torch.float32, device=flat.params_P.device)
+            self._groups.append(_Group(pieces, steps_R, list(steps_R), *key))
 
 
 @dataclass(frozen=True)
 class _Group:
-    """Parameters that one call of the kernel updates."""
+    """The parameter slices that one call of the fused AdamW kernel updates."""
 
     pieces: list[list[Tensor]]
-    """Parts of the parameters, of their gradients and of both moments."""
+    """Four lists of views: parameters, gradients, first moments and second moments."""
     before_R: Tensor
-    """Updates before this one, a number for each piece."""
+    """The number of previous updates, once for each slice."""
     before: list[Tensor]
-    """The same as the kernel takes them."""
+    """Scalar views of `steps_R`, in the form that the kernel takes."""
     weight_decay: float
     missed: float
-    """Updates in which no loss reached them, and the samples of these."""
+    """Number of updates in which these parameters received no gradient."""
     samples_missed: float
 
 
-def _runs(flat: FlatModel, kinds: list[_Kind]) -> list[tuple[slice, _Kind]]:
-    """Neighbouring parameters of one kind, as one slice each."""
+def _runs(flat: FlatModel, keys: list[_Kind]) -> list[tuple[slice, _Kind]]:
+    """Merge adjacent parameters with equal keys into one slice of the flat vector each."""
     runs: list[tuple[slice, _Kind]] = []
-    for where, kind in zip(flat.slices, kinds, strict=True):
-        if runs and runs[-1][1] == kind:
-            runs[-1] = (slice(runs[-1][0].start, where.stop), kind)
+    for region, key in zip(flat.slices, keys, strict=True):
+        if runs and runs[-1][1] == key:
+            runs[-1] = (slice(runs[-1][0].start, region.stop), key)
         else:
-            runs.append((where, kind))
+            runs.append((region, key))
     return runs

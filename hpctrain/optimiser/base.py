@@ -1,11 +1,12 @@
-"""Running optimisers: updates of the flat parameter vector.
+"""Base class of the optimizers that update the flat parameter vector.
 
-The update is torch's own fused kernel, by its functional interface, on as few tensors as there are:
-one for the whole vector, or, where AdamW's decay leaves out some parameters, one per run of
-neighbours that are treated alike. On one CPU core that takes 0.07 ms for 0.4 M parameters with SGD
-and 0.8 ms for 1.8 M with AdamW, against 0.2 and 2.9 ms for `foreach=True` on the separate
-parameters. No `torch.optim.Optimizer` is made: the first one of a process imports torch's compiler,
-which is 800 modules of 2,350 and a quarter of the time from mpirun to the first step.
+Updates call torch's fused kernels through the functional interface, on as few tensors as possible:
+one for the entire vector or, if AdamW's weight decay excludes some parameters, one per run of
+adjacent parameters with equal settings. On one CPU core this takes 0.07 ms for 0.4 M parameters
+with SGD and 0.8 ms for 1.8 M with AdamW, compared with 0.2 and 2.9 ms for `foreach=True` on
+separate parameters. No `torch.optim.Optimizer` is created, because the first one in a process
+imports torch's compiler: 800 of 2,350 modules, and a quarter of the time from mpirun to the first
+step.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from hpctrain.transport.communicator import Communicator
 
 
 class Optimiser(ABC):
-    """A running optimiser; `OptimiserConfig.build` makes it.
+    """Base class of the optimizers of the flat parameter vector, built from [optimiser].
 
     Attributes:
-        vectors: its memory, each a flat vector in the order of the parameters:
-            "momentum_buffer" (SGD with momentum), "exp_avg" and "exp_avg_sq" (AdamW).
-        norm: of the last gradient, before it was clipped; None before the first, and without
-            `clip_norm`. On a GPU a tensor there, for which nobody waits.
+        vectors: The optimizer state, as flat vectors in parameter order: "momentum_buffer" (SGD
+            with momentum), "exp_avg" and "exp_avg_sq" (AdamW).
+        norm: The last gradient's norm before clipping; None before the first step and without
+            `clip_norm`. On a GPU it is a device tensor, which avoids a host sync.
     """
 
     leaves_out: ClassVar[bool] = True
-    """Whether `step` takes `mean_sq`."""
+    """True if `step` can skip a non-finite update on the device, given `mean_sq`."""
 
     def __init__(
         self,
@@ -55,9 +56,9 @@ class Optimiser(ABC):
         self._updates = 0
         self._samples = 0
         self._missed = np.zeros((2, len(flat.parameters)))
-        """Of the updates, and of their samples, those in which no loss reached a parameter."""
+        """(2, parameters): the updates, and their samples, in which a parameter had no gradient."""
         self._left_out: Tensor | None = None
-        """() float32 on the device, as torch's kernels take it: 1 where they are to do nothing."""
+        """The fused kernels' `found_inf`: a float32 device scalar that is 1 to skip the update."""
 
     def step(
         self,
@@ -66,23 +67,24 @@ class Optimiser(ABC):
         mean_sq: Tensor | None = None,
         unreached: Sequence[int] = (),
     ) -> float | Tensor | None:
-        """One update of `flat.params_P` from `flat.grads_P`. Collective where ranks share it.
+        """Clip the gradient and update `flat.params_P` from `flat.grads_P` in place.
 
-        Overwrites the parameters, the memory and, where it clips, the gradient.
+        It also overwrites the optimizer state and, when clipping, the gradient. Collective if the
+        optimizer is sharded or its work is distributed, otherwise local.
 
         Args:
-            lr: Step size.
-            batch: Samples whose mean gradient it is; needed with `half_life_batch`.
-            mean_sq: (1,) on the gradient's device. Where it is inf or NaN nothing is updated, for
-                which nobody waits; the count of updates goes on.
-            unreached: Positions of parameters that no loss reached. As in torch where `.grad` is
-                None, they stay as they are, and so does what is remembered of them.
+            lr: The learning rate.
+            batch: Number of samples in the gradient's mean; required with `half_life_batch`.
+            mean_sq: (1,) on the gradient's device. If it is inf or NaN, the update is skipped
+                without a host sync; the update count still advances.
+            unreached: Indices of the parameters that received no gradient. They and their
+                optimizer state stay unchanged, as in torch when `.grad` is None.
 
         Returns:
-            `norm`.
+            The gradient norm before clipping, `norm`.
 
         Raises:
-            ValueError: `batch` is missing.
+            ValueError: `batch` is required but missing.
         """
         if self._clip_norm is not None:
             self.norm = self._clip(self._clip_norm)
@@ -98,33 +100,34 @@ class Optimiser(ABC):
             self._update_but(unreached, lr, batch)
         return self.norm
 
-    def divide(self, comm: Communicator) -> None:  # noqa: B027 - most have little work
-        """Collective. Let these ranks, which make the same updates, share work that is worth it."""
+    def divide(self, comm: Communicator) -> None:  # noqa: B027 - optional
+        """Split expensive update work among ranks that make identical updates. Collective."""
 
     def reset(self) -> None:
-        """Begin afresh: no memory, and no update counted. Local."""
+        """Zero the optimizer state and the update counts. Local."""
         for vector in self.vectors.values():
             vector.zero_()
         self._updates = self._samples = 0
         self._missed[:] = 0
 
-    def _clip(self, most: float) -> float | Tensor:
+    def _clip(self, max_norm: float) -> float | Tensor:
+        """Clip the gradient to `max_norm` in place, and return its norm before clipping."""
         shard, grads_P = self._shard, self._flat.grads_P
         if shard is None and grads_P.is_cuda:
             on_device: Tensor = torch.linalg.vector_norm(grads_P)
-            grads_P.mul_((most / on_device).clamp(max=1.0))
+            grads_P.mul_((max_norm / on_device).clamp(max=1.0))
             return on_device
         norm = self._flat.grad_norm() if shard is None else shard.norm(grads_P)
-        if norm > most:
-            grads_P.mul_(most / norm)
+        if norm > max_norm:
+            grads_P.mul_(max_norm / norm)
         return norm
 
     def _update_but(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
-        """An update that some parameters take no part in: decay and momentum would move them."""
+        """Update all parameters, then restore the unused ones, which decay and momentum moved."""
         slices = self._flat.slices
-        owned = [place for position in unreached for place in self._owned(slices[position])]
-        parts = [self._flat.params_P[there] for there, _ in owned]
-        parts += [vector[here] for vector in self.vectors.values() for _, here in owned]
+        owned = [pair for position in unreached for pair in self._owned(slices[position])]
+        parts = [self._flat.params_P[in_flat] for in_flat, _ in owned]
+        parts += [vector[in_state] for vector in self.vectors.values() for _, in_state in owned]
         before = [part.clone() for part in parts]
         self._update(lr, batch)
         for part, values in zip(parts, before, strict=True):
@@ -134,29 +137,30 @@ class Optimiser(ABC):
 
     @abstractmethod
     def _update(self, lr: float, batch: int | None) -> None:
-        """The update itself; `batch` is given where there is a `half_life_batch`."""
+        """Apply the update rule; `batch` is None unless `half_life_batch` is set."""
 
-    def _owned(self, outer: slice) -> list[tuple[slice, slice]]:
-        """What this rank updates of a part of the parameters: there, and in its memory."""
-        return [(outer, outer)] if self._shard is None else list(self._shard.within(outer))
+    def _owned(self, region: slice) -> list[tuple[slice, slice]]:
+        """Return this rank's share of a region, as slices of the flat vector and the state."""
+        return [(region, region)] if self._shard is None else list(self._shard.within(region))
 
     def _power(self, batch: int | None) -> float:
-        """To which a factor per update is raised."""
+        """Return batch / `half_life_batch`, the power to which momentum or beta2 is raised."""
         return batch / self._half_life_batch if batch and self._half_life_batch else 1.0
 
     def state(self) -> State:
-        """Memory by parameter, "<vector>.<parameter>", equal on all ranks; aliases live memory.
+        """Return the optimizer state for a checkpoint; it aliases live memory. Local.
 
-        Where ranks divide it "<vector>" as a whole, each rank its pieces. Local.
+        The keys are "<vector>.<parameter>", with identical values on all ranks. A sharded optimizer
+        instead has one key "<vector>" with this rank's pieces.
         """
         pieces = self._shard.placed() if self._shard else None
         if pieces is None:
             flat = self._flat
             tensors = {
-                f"{vector_name}.{name}": Placed(flat.view(position, vector[here]))
+                f"{vector_name}.{name}": Placed(flat.view(position, vector[in_state]))
                 for vector_name, vector in self.vectors.items()
                 for position, name in enumerate(flat.names)
-                for _, here in self._owned(flat.slices[position])
+                for _, in_state in self._owned(flat.slices[position])
             }
         else:
             tensors = {
@@ -166,26 +170,26 @@ class Optimiser(ABC):
         return State(tensors)
 
     def load_state(self, state: State) -> None:
-        """Copy a state's values into the live memory. Local.
+        """Copy a checkpointed optimizer state into the live buffers. Local.
 
         Raises:
-            ConfigError: the state is of another optimiser or model.
+            ConfigError: the state belongs to another optimizer or model.
         """
-        own, stored = self.state().tensors, dict(state.tensors)
+        live, stored = self.state().tensors, dict(state.tensors)
         for name in ("counts", "missed"):
-            own.pop(name, None)
+            live.pop(name, None)
         counts, missed = stored.pop("counts", None), stored.pop("missed", None)
-        if own.keys() != stored.keys():
+        if live.keys() != stored.keys():
             raise ConfigError(
                 "the stored optimiser state does not belong to this optimiser and model (it has "
-                f"{len(stored)} tensors, expected {len(own)}). Resume with the "
+                f"{len(stored)} tensors, expected {len(live)}). Resume with the "
                 "[optimiser] and [model] tables the run was started with, or start afresh."
             )
-        for name, placed in own.items():
+        for name, placed in live.items():
             placed.tensor.copy_(stored[name].tensor)
         if counts is not None:
             updates, samples = counts.tensor.tolist()
-        else:  # release 0.1.0 kept those of rank 0
+        else:  # release 0.1.0 stored rank 0's counts as counters
             updates, samples = (float(state.counters.get(n) or 0) for n in ("steps", "samples"))
         self._missed[:] = 0 if missed is None else missed.tensor.numpy()
         self._updates = round(updates)
@@ -193,24 +197,24 @@ class Optimiser(ABC):
 
 
 class AppliedUpdate:
-    """Stands in for an `Optimiser` where the exchange applies its update itself."""
+    """Placeholder for an `Optimiser` when the gradient exchange applies the update itself."""
 
     vectors: ClassVar[dict[str, Tensor]] = {}
     norm: ClassVar[None] = None
     leaves_out: ClassVar[bool] = False
 
     def step(self, *_: object) -> None:
-        """Nothing is left to do. Local."""
+        """Do nothing, because the exchange has already updated the parameters. Local."""
 
     def reset(self) -> None:
-        """Nothing to forget: the memory is the exchange's, and `Run` refuses to reset that."""
+        """Do nothing; the exchange owns the momentum, and the configuration forbids a reset."""
 
     def divide(self, comm: Communicator) -> None:
-        """No work is left. Local."""
+        """Do nothing, because there is no update work to split among ranks. Local."""
 
     def state(self) -> State:
-        """Nothing: the memory is the exchange's. Local."""
+        """Return an empty state, because the exchange owns the optimizer's moments. Local."""
         return State()
 
     def load_state(self, state: State) -> None:
-        """Nothing to take back. Local."""
+        """Do nothing, because this placeholder has no state to restore. Local."""

@@ -1,6 +1,6 @@
-"""What a table [optimiser] may say: a class per `kind`, whose fields are its keys.
+"""Configuration of the [optimiser] section: one class per `kind`, whose fields are its keys.
 
-A table loads no torch. It imports what it builds when it builds it.
+This module must not import torch, so each `build` imports its implementation lazily.
 """
 
 from __future__ import annotations
@@ -19,47 +19,56 @@ if TYPE_CHECKING:
     from hpctrain.optimiser.param_shard import ParameterShard
 
 
+def _reject_lr(args: dict[str, Any]) -> dict[str, Any]:
+    """Check that an optimizer's `args` do not set the learning rate, and return them."""
+    if "lr" in args:
+        raise ValueError("set the learning rate in [lr]; a group can scale it with `lr_scale`")
+    return args
+
+
 class OptimiserTable(Table):
-    """Keys of every [optimiser] table."""
+    """Base class of the [optimiser] configurations, with the keys that all of them share."""
 
     clip_norm: float | None = Field(default=None, gt=0.0)
-    """Scale the whole gradient down to this Euclidean norm where it is longer."""
+    """Clip the gradient of all parameters together to this Euclidean norm."""
     sharded: bool = False
-    """Divide the optimiser's memory over the ranks: each updates its part of the parameters and
-    passes it on. As many bytes travel as without, or half as many again where exchange.wire_dtype
-    halves the gradients."""
+    """Shard the optimizer state over the ranks (ZeRO stage 1): each updates its shard of the
+    parameters, which are then all-gathered. This sends as many bytes as without sharding, or 1.5
+    times as many if exchange.wire_dtype halves the gradients.
+    """
 
     @property
     def remembers_vectors(self) -> bool:
-        """Whether all that it remembers are vectors as long as the parameters."""
+        """True if the optimizer state consists only of flat vectors as long as the parameters."""
         return True
 
     @abstractmethod
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
-        """The optimiser of one model's parameters, or of this rank's shard of them. Local."""
+        """Create the optimizer for a model's parameters, or for this rank's shard. Local."""
 
 
 class Sgd(OptimiserTable):
-    """[optimiser] kind = "sgd": stochastic gradient descent.
+    """Configuration of stochastic gradient descent: [optimiser] kind = "sgd".
 
         g <- grad + weight_decay * w
         v <- momentum * v + g;   d = g + momentum * v if nesterov else v
         w <- w - lr * d
 
-    A change of lr needs no correction of v in this form. Decay applies to all parameters.
+    In this form, v needs no correction when lr changes. Weight decay applies to all parameters.
     """
 
     kind: Literal["sgd"] = "sgd"
-    """The optimiser."""
+    """Stochastic gradient descent."""
     momentum: float = Field(default=0.0, ge=0.0, lt=1.0)
-    """How much of the last update's direction is kept; 0 keeps no memory."""
+    """Momentum factor; 0 keeps no momentum buffer."""
     nesterov: bool = False
-    """Look ahead along the momentum."""
+    """Use Nesterov momentum."""
     weight_decay: float = Field(default=0.0, ge=0.0)
-    """l2 term: weight_decay/2 * ||w||² is added to the loss (not to the loss that is shown)."""
+    """L2 penalty: weight_decay/2 * ||w||² is added to the loss (but not to the reported loss)."""
     half_life_batch: int | None = Field(default=None, ge=1)
-    """The batch of an update at which `momentum` is meant; at others it is raised to the
-    power batch / half_life_batch. Without it `momentum` is per update, whatever its batch."""
+    """The reference batch size for `momentum`; at other batch sizes it is raised to the power batch
+    / half_life_batch. If unset, `momentum` applies per update at any batch size.
+    """
 
     @model_validator(mode="after")
     def _what_needs_momentum(self) -> Sgd:
@@ -70,35 +79,35 @@ class Sgd(OptimiserTable):
         return self
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
-        """The optimiser of one model's parameters, or of this rank's shard of them. Local."""
+        """Create the SGD optimizer for a model's parameters, or for this rank's shard. Local."""
         from hpctrain.optimiser.sgd import SgdOptimiser
 
         return SgdOptimiser(flat, shard, **self.model_dump(exclude={"kind", "sharded"}))
 
 
 class Group(Table):
-    """Keys of every [[optimiser.group]]."""
+    """Base configuration of a parameter group, [[optimiser.group]], selected by name patterns."""
 
     match: list[str] = Field(min_length=1)
-    """Patterns of parameter names, such as "*.bias"; of several groups the first that fits."""
+    """Patterns of parameter names, such as "*.bias". A parameter joins the first matching group."""
     lr_scale: float = Field(default=1.0, ge=0.0)
-    """Multiplies the step size."""
+    """Factor on the learning rate of this group."""
 
 
 class MuonGroup(Group):
-    """[[optimiser.group]] kind = "muon": for the matrices of hidden layers; see `muon.py`."""
+    """Configuration of a Muon parameter group for hidden layers' matrices; see `muon.py`."""
 
     kind: Literal["muon"] = "muon"
-    """The optimiser of these parameters."""
+    """Optimize these parameters with Muon."""
     momentum: float = Field(default=0.95, ge=0.0, lt=1.0)
-    """How much of the last steps' mean gradient is kept."""
+    """Decay of the moving average of the gradients."""
     nesterov: bool = True
-    """Look ahead along the momentum."""
+    """Use Nesterov momentum."""
     weight_decay: float = Field(default=0.1, ge=0.0)
-    """Decoupled decay."""
+    """Decoupled weight decay."""
 
     def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimiser:
-        """The optimiser of the parameters at these positions. Local.
+        """Create the Muon optimizer for the parameters with these indices. Local.
 
         Raises:
             ConfigError: not all of them are matrices of hidden layers.
@@ -109,23 +118,20 @@ class MuonGroup(Group):
 
 
 class ClassGroup(Group):
-    """[[optimiser.group]] kind = "package.module:Class": a `torch.optim.Optimizer` of their own."""
+    """Configuration of a parameter group with its own `torch.optim.Optimizer` class."""
 
     kind: Annotated[str, Field(pattern=PATTERN)]
-    """As optimiser.kind."""
+    """The optimizer class, as "package.module:Class"."""
     args: dict[str, Any] = {}
-    """Its arguments, without the step size."""
+    """The optimizer's keyword arguments, without the learning rate."""
 
-    @field_validator("args")
-    @classmethod
-    def _no_lr(cls, args: dict[str, Any]) -> dict[str, Any]:
-        return _without_lr(args)
+    _check_args = field_validator("args")(_reject_lr)
 
     def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimiser:
-        """The optimiser of the parameters at these positions. Local.
+        """Create the group's torch optimizer for the parameters with these indices. Local.
 
         Raises:
-            ConfigError: as `make_optimiser`.
+            ConfigError: the class cannot be imported or used.
         """
         from hpctrain.optimiser.torch_wrapper import make_optimiser
 
@@ -134,69 +140,59 @@ class ClassGroup(Group):
 
 
 class SameGroup(Group):
-    """[[optimiser.group]] without a `kind`: the optimiser of the table, with other arguments."""
+    """Configuration of a parameter group that uses the main optimizer with other arguments."""
 
     kind: Literal["same"] = "same"
-    """The optimiser of the table."""
+    """Use the optimizer of the [optimiser] section."""
     args: dict[str, Any] = {}
-    """Its arguments, in place of those above."""
+    """Keyword arguments that override `optimiser.args` for this group."""
 
-    @field_validator("args")
-    @classmethod
-    def _no_lr(cls, args: dict[str, Any]) -> dict[str, Any]:
-        return _without_lr(args)
-
-
-def _without_lr(args: dict[str, Any]) -> dict[str, Any]:
-    if "lr" in args:
-        raise ValueError("the step size stands in [lr]; a group has `lr_scale`")
-    return args
+    _check_args = field_validator("args")(_reject_lr)
 
 
 class AdamW(OptimiserTable):
-    """[optimiser] kind = "adamw": Adam with decoupled weight decay.
+    """Configuration of Adam with decoupled weight decay: [optimiser] kind = "adamw".
 
         w <- w - lr * weight_decay * w         (parameters of two or more dimensions only)
         m <- b1 * m + (1 - b1) * grad;   v <- b2 * v + (1 - b2) * grad²
         w <- w - lr * (m / (1 - b1^t)) / (sqrt(v / (1 - b2^t)) + eps)
 
-    Biases and the gains of norms, which have one dimension, do not decay.
+    1-D parameters, such as biases and normalization gains, have no weight decay.
 
     Source: I. Loshchilov, F. Hutter, "Decoupled Weight Decay Regularization", 2017, arXiv
     1711.05101, algorithm 2. As in torch, the decay is multiplied by lr.
     """
 
     kind: Literal["adamw"] = "adamw"
-    """The optimiser."""
+    """Adam with decoupled weight decay."""
     betas: list[Annotated[float, Field(ge=0.0, lt=1.0)]] = Field(
         default=[0.9, 0.999], min_length=2, max_length=2
     )
-    """Decay of the mean of gradients and of their squares, per step."""
+    """Per-step decay of the moving averages of the gradient and of its square."""
     eps: float = Field(default=1e-8, gt=0.0)
-    """Added to the root of the second moment."""
+    """Added to the square root of the second moment."""
     weight_decay: float = Field(default=0.01, ge=0.0)
-    """Decoupled decay of matrices, kernels and embeddings."""
+    """Decoupled weight decay of matrices, convolution kernels and embeddings."""
     half_life_batch: int | None = Field(default=None, ge=1)
-    """The batch of an update at which `betas[1]` is meant; at others it is raised to the
-    power batch / half_life_batch. Without it `betas[1]` is per update, whatever its batch."""
+    """The reference batch size for `betas[1]`; at other batch sizes it is raised to the power batch
+    / half_life_batch. If unset, `betas[1]` applies per update at any batch size.
+    """
     group: list[Annotated[MuonGroup | ClassGroup, Kinds("optimiser.group")]] = []
-    """Parameters with an optimiser of their own."""
+    """Parameter groups that use another optimizer."""
 
     @model_validator(mode="after")
     def _one_for_all_where_divided(self) -> AdamW:
         if self.group and self.sharded:
-            raise ValueError(
-                "sharded = true divides one optimiser: drop it, or [[optimiser.group]]"
-            )
+            raise ValueError("sharded = true shards one optimizer: drop it, or [[optimiser.group]]")
         return self
 
     @property
     def remembers_vectors(self) -> bool:
-        """As `OptimiserTable.remembers_vectors`."""
+        """True if the state consists only of flat vectors, which holds without groups."""
         return not self.group
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
-        """The optimiser of one model's parameters, or of this rank's shard of them. Local."""
+        """Create AdamW for a model's parameters or this rank's shard, and its groups. Local."""
         if self.group:
             from hpctrain.optimiser.param_groups import make_grouped
 
@@ -207,25 +203,22 @@ class AdamW(OptimiserTable):
 
 
 class CustomOptimiser(OptimiserTable):
-    """[optimiser] kind = "package.module:Class": a `torch.optim.Optimizer`.
+    """Configuration of any `torch.optim.Optimizer`: [optimiser] kind = "package.module:Class".
 
-    It is made as `Class(groups, lr=..., **args)`, every rank its own, and updates the parameters
-    one by one. What it remembers of each is in the checkpoints.
+    Every rank creates its own instance as `Class(groups, lr=..., **args)`, which updates the
+    parameters one by one. Its per-parameter state is checkpointed.
     """
 
     kind: Annotated[str, Field(pattern=PATTERN)]
-    """Where the class is: a module that Python can import, a colon, the class's name."""
+    """The optimizer class: an importable module, a colon, and the class name."""
     args: dict[str, Any] = {}
-    """Its arguments, without the step size."""
+    """The optimizer's keyword arguments, without the learning rate."""
     group: list[
         Annotated[SameGroup | MuonGroup | ClassGroup, Kinds("optimiser.group", default="same")]
     ] = []
-    """Parameters with settings, or with an optimiser, of their own."""
+    """Parameter groups with their own arguments or their own optimizer."""
 
-    @field_validator("args")
-    @classmethod
-    def _no_lr(cls, args: dict[str, Any]) -> dict[str, Any]:
-        return _without_lr(args)
+    _check_args = field_validator("args")(_reject_lr)
 
     @model_validator(mode="after")
     def _divides_nothing(self) -> CustomOptimiser:
@@ -235,22 +228,19 @@ class CustomOptimiser(OptimiserTable):
 
     @property
     def remembers_vectors(self) -> bool:
-        """As `OptimiserTable.remembers_vectors`."""
+        """False, because a torch optimizer keeps its state per parameter, not in flat vectors."""
         return False
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimiser:
-        """The optimiser of one model's parameters. Local.
+        """Create the torch optimizer, and those of its groups, for a model's parameters. Local.
 
         Raises:
-            ConfigError: as `make_grouped`.
+            ConfigError: a class cannot be imported or used, or a group matches no parameter.
         """
         from hpctrain.optimiser.param_groups import make_grouped
 
         return make_grouped(self, flat)
 
 
-OptimiserConfig = Annotated[
-    Sgd | AdamW | CustomOptimiser,
-    Kinds("optimiser", default="sgd"),
-]
-"""The table [optimiser]."""
+OptimiserConfig = Annotated[Sgd | AdamW | CustomOptimiser, Kinds("optimiser", default="sgd")]
+"""The [optimiser] section: the union of all configuration classes, selected by `kind`."""

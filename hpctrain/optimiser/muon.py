@@ -1,21 +1,21 @@
-"""Muon on parts of the flat parameter vector: momentum, made orthogonal matrix by matrix.
+"""The Muon optimizer: momentum that is orthogonalized for each weight matrix.
 
     m <- momentum * m + (1 - momentum) * grad
     u <- momentum * m + (1 - momentum) * grad if nesterov else m
     w <- w - lr * weight_decay * w - lr * 0.2 * sqrt(max(rows, columns)) * orthogonal(u)
 
-`orthogonal` brings the singular values of a matrix near 1 by three steps of a Newton-Schulz
-iteration. The last factor gives the entries of an update the size that AdamW's have, so both take
-one step size.
+`orthogonal` moves a matrix's singular values close to 1 with three Newton-Schulz iterations. The
+factor before it matches the RMS of AdamW's updates, so both can use the same learning rate.
 
 Source: K. Jordan, github.com/KellerJordan/Muon, and torch.optim.Muon with `adjust_lr_fn =
-"match_rms_adamw"`. Those make five equal steps; the polynomials of N. Amsel et al. 2025 (arXiv
-2505.16932), each the best for what the last one left, need three for the same training. Both
-multiply in bfloat16. Here a GPU does so too, and a CPU takes the parameters' own format: one
-without instructions for bfloat16 takes 30 times as long for that.
+"match_rms_adamw"`. Those use five identical iterations; the polynomials of N. Amsel et al. 2025
+(arXiv 2505.16932), each optimal for the previous one's result, train equally well with three. Both
+multiply in bfloat16. Here GPUs do too, but CPUs use the parameters' dtype, because bfloat16 is 30
+times slower on a CPU without instructions for it.
 
-On CPUs the ranks of a node share the matrices out, and each takes the others' results: the same
-bits, and no byte more between nodes. A GPU makes them faster than they would come from elsewhere.
+On CPUs, the ranks of a node split the matrices and all-gather the results. The result is bitwise
+identical, with no extra traffic between nodes. A GPU computes them faster than it could receive
+them.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from hpctrain.transport.communicator import Communicator
 
 
 class MuonOptimiser(Optimiser):
-    """Runs [[optimiser.group]] kind = "muon"; the keys of that table.
+    """Muon for one parameter group; the keyword arguments are keys of [[optimiser.group]].
 
     Args:
         flat: The model.
-        positions: Of the group's parameters.
+        positions: Indices of the group's parameters.
 
     Raises:
         ConfigError: not all of them are matrices of hidden layers.
@@ -61,23 +61,23 @@ class MuonOptimiser(Optimiser):
         super().__init__(flat, ["momentum_buffer"], None, None, shard)
         self._lr_scale, self._momentum = lr_scale, momentum
         self._nesterov, self._weight_decay = nesterov, weight_decay
-        memory = self.vectors["momentum_buffer"]
+        buffer = self.vectors["momentum_buffer"]
         self._matrices = [
             (
                 flat.params_P[flat.slices[i]].view(flat.shapes[i]),
                 flat.grads_P[flat.slices[i]].view(flat.shapes[i]),
-                memory[here].view(flat.shapes[i]),
+                buffer[in_state].view(flat.shapes[i]),
             )
             for i in positions
-            for _, here in shard.within(flat.slices[i])
+            for _, in_state in shard.within(flat.slices[i])
         ]
         self._owners = [0] * len(positions)
-        """Of each matrix, among the ranks that share the work."""
+        """For each matrix, the rank in the node that updates it."""
         self._node: Communicator | None = None
-        """These ranks; None where there is one, or each does all."""
+        """Communicator of the ranks that split the matrices; None if this rank updates all."""
 
     def divide(self, comm: Communicator) -> None:
-        """As `Optimiser.divide`: each rank of a node gets matrices of about the same cost."""
+        """Assign the matrices to the node's ranks, balancing their cost; CPUs only. Collective."""
         if self._flat.grads_P.is_cuda or comm.node().size == 1:
             return
         self._node = comm.node().duplicate()
@@ -85,13 +85,13 @@ class MuonOptimiser(Optimiser):
         costs = [weight.numel() * min(weight.shape) for weight in weights]
         loads, sizes = [0] * self._node.size, [0] * self._node.size
         starts = [0] * len(weights)
-        for number in sorted(range(len(weights)), key=costs.__getitem__, reverse=True):
-            owner = self._owners[number] = loads.index(min(loads))
-            starts[number] = sizes[owner]
-            loads[owner] += costs[number]
-            sizes[owner] += weights[number].numel()
+        for index in sorted(range(len(weights)), key=costs.__getitem__, reverse=True):
+            owner = self._owners[index] = loads.index(min(loads))
+            starts[index] = sizes[owner]
+            loads[owner] += costs[index]
+            sizes[owner] += weights[index].numel()
         self._sent = weights[0].new_zeros(self._node.size, max(sizes))
-        """A row for each rank: the matrices that it updates."""
+        """All-gather buffer with one row per rank, holding the matrices that it updates."""
         self._copies = [
             self._sent[owner, start : start + weight.numel()].view_as(weight)
             for owner, start, weight in zip(self._owners, starts, weights, strict=True)
@@ -100,17 +100,17 @@ class MuonOptimiser(Optimiser):
     def _update(self, lr: float, batch: int | None) -> None:
         lr *= self._lr_scale
         rank = self._node.rank if self._node else 0
-        for owner, (weight, grad, memory) in zip(self._owners, self._matrices, strict=True):
-            memory.lerp_(grad, 1 - self._momentum)
+        for owner, (weight, grad, buffer) in zip(self._owners, self._matrices, strict=True):
+            buffer.lerp_(grad, 1 - self._momentum)
             if owner == rank:
-                update = grad.lerp(memory, self._momentum) if self._nesterov else memory
+                update = grad.lerp(buffer, self._momentum) if self._nesterov else buffer
                 size = lr * (0.2 * math.sqrt(max(weight.shape)))
                 add_orthogonal(weight, update, beta=1 - lr * self._weight_decay, alpha=-size)
         if self._node:
             self._gather(self._node)
 
     def _gather(self, node: Communicator) -> None:
-        """Collective. Take the matrices that the others have updated."""
+        """All-gather the updated weight matrices within the node. Collective."""
         updated = list(zip(self._owners, self._matrices, self._copies, strict=True))
         for owner, (weight, _, _), copy in updated:
             if owner == node.rank:
@@ -121,41 +121,41 @@ class MuonOptimiser(Optimiser):
                 weight.copy_(copy)
 
 
-_STEPS = (
-    (8.3837, -24.7659, 18.3571),
-    (4.0434, -3.0114, 0.5695),
-    (3.5056, -2.6267, 0.5257),
-)
-"""a, b, c of x <- (a + b x xᵀ + c (x xᵀ)²) x. Each step brings the singular values as near to 1 as
-such a polynomial can, for those that were 0.003 to 1 of the largest."""
+_STEPS = ((8.3837, -24.7659, 18.3571), (4.0434, -3.0114, 0.5695), (3.5056, -2.6267, 0.5257))
+"""Coefficients a, b, c of the Newton-Schulz iterations x <- (a + b x xᵀ + c (x xᵀ)²) x. Each is the
+polynomial that brings closest to 1 the singular values that began at 0.003 to 1 of the largest.
+"""
 _LARGEST = 1.02
-"""Room for what rounding in bfloat16 adds to a singular value; the steps diverge far above 1."""
+"""Margin for bfloat16 rounding in a singular value; the iteration diverges well above 1."""
 
 
 def add_orthogonal(weight: Tensor, matrix: Tensor, *, beta: float, alpha: float) -> None:
-    """In place: weight <- beta * weight + alpha * orthogonal(matrix), both (m, n). Local.
+    """Set weight <- beta * weight + alpha * orthogonal(matrix) in place, both (m, n). Local.
 
-    That has the matrix's singular vectors, and singular values of 0.3 to 1.7. Those of less than
-    0.003 of the largest stay smaller.
+    The orthogonalized matrix has the same singular vectors, and singular values from 0.3 to 1.7.
+    Those below 0.003 of the largest stay smaller.
     """
     if len(matrix) > matrix.shape[1]:
         weight, matrix = weight.T, matrix.T
     if matrix.is_cuda:
         weight.mul_(beta).add_(_by_steps(matrix.bfloat16()), alpha=alpha)
-    else:  # the one long product also scales, decays and adds
+    else:  # one addmm applies the factor, the weight decay and the update
         gram, length = _scaled_gram(matrix)
         weight.addmm_(_factor(gram), matrix, beta=beta, alpha=alpha / float(length))
 
 
 def _scaled_gram(x: Tensor) -> tuple[Tensor, Tensor]:
-    """(m, n) -> (m, m), (): y yᵀ of y = x / length, whose singular values are at most 1. Local."""
+    """Return the Gram matrix y yᵀ of y = x / scale, and the scale. Local.
+
+    x is (m, n), and the scale bounds its singular values, so those of y are at most 1.
+    """
     gram = x @ x.T
-    size = _LARGEST * gram.norm().clamp(min=1e-14)  # the square of the largest value, or more
+    size = _LARGEST * gram.norm().clamp(min=1e-14)  # bounds the top singular value²
     return gram.div_(size), size.sqrt()
 
 
 def _by_steps(x: Tensor) -> Tensor:
-    """(m, n) -> (m, n): all steps, each on what the last one found. Local."""
+    """Orthogonalize an (m, n) matrix by applying the Newton-Schulz steps one by one. Local."""
     gram, length = _scaled_gram(x)
     x = x / length
     for number, (a, b, c) in enumerate(_STEPS):
@@ -165,37 +165,41 @@ def _by_steps(x: Tensor) -> Tensor:
 
 
 def _factor(gram: Tensor) -> Tensor:
-    """(m, m) -> (m, m): x xᵀ to what all steps together multiply x by. Local.
+    """Return the (m, m) matrix by which all Newton-Schulz steps together multiply x. Local.
 
-    For a long x that is half the work. It takes more bits than bfloat16 has.
+    It is computed from the Gram matrix x xᵀ, which halves the work for a wide x, but needs more
+    precision than bfloat16.
     """
-    found = one = _polynomial(gram, *_STEPS[0])
+    product = factor = _polynomial(gram, *_STEPS[0])
     for step in _STEPS[1:]:
-        gram = one @ gram @ one
-        one = _polynomial(gram, *step)
-        found = one @ found
-    return found
+        gram = factor @ gram @ factor
+        factor = _polynomial(gram, *step)
+        product = factor @ product
+    return product
 
 
 def _polynomial(gram: Tensor, a: float, b: float, c: float) -> Tensor:
-    found = torch.addmm(gram, gram, gram, beta=b, alpha=c)
-    found.diagonal().add_(a)
-    return found
+    """Return a I + b G + c G² for the Gram matrix G."""
+    result = torch.addmm(gram, gram, gram, beta=b, alpha=c)
+    result.diagonal().add_(a)
+    return result
 
 
 def require_hidden_matrices(flat: FlatModel, positions: Sequence[int]) -> None:
-    """Refuse vectors, kernels and embeddings. Local.
+    """Check that Muon's parameters are 2-D matrices and not embeddings. Local.
 
     Raises:
-        ConfigError: names them.
+        ConfigError: some are not; the message names them.
     """
-    tables = {m.weight for m in flat.module.modules() if isinstance(m, nn.Embedding)}
-    unfit = [
-        flat.names[i] for i in positions if len(flat.shapes[i]) != 2 or flat.parameters[i] in tables
+    embeddings = {m.weight for m in flat.module.modules() if isinstance(m, nn.Embedding)}
+    invalid = [
+        flat.names[i]
+        for i in positions
+        if len(flat.shapes[i]) != 2 or flat.parameters[i] in embeddings
     ]
-    if unfit:
+    if invalid:
         raise ConfigError(
-            f"Muon is for the matrices of hidden layers, and gets {len(unfit)} other "
-            f"parameter(s): {', '.join(unfit[:3])}{', ...' * (len(unfit) > 3)}. Let `match` of "
+            f"Muon is for the matrices of hidden layers, and gets {len(invalid)} other "
+            f"parameter(s): {', '.join(invalid[:3])}{', ...' * (len(invalid) > 3)}. Let `match` of "
             "[[optimiser.group]] name the matrices only, and another optimiser take the rest"
         )

@@ -1,4 +1,4 @@
-"""[[optimiser.group]]: parameters with settings, or with an optimiser, of their own."""
+"""Parameter groups, [[optimiser.group]], with their own arguments or their own optimizer."""
 
 from __future__ import annotations
 
@@ -16,59 +16,63 @@ from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 
 
-def make_grouped(table: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
-    """The table's optimiser, and beside it those of groups that name a `kind`. Local.
+def make_grouped(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
+    """Create the main optimizer, and one more for each group that names a `kind`. Local.
 
     Raises:
-        ConfigError: as `make_optimiser`, or a group matches nothing.
+        ConfigError: an optimizer class cannot be used, or a group matches no parameter.
     """
     rest = {name: position for position, name in enumerate(flat.names)}
-    settings: list[dict[str, Any]] = []
+    param_groups: list[dict[str, Any]] = []
     others: dict[str, Optimiser] = {}
-    for number, group in enumerate(table.group):
-        taken = [rest.pop(name) for name in _found(group, list(rest))]
+    for number, group in enumerate(config.group):
+        positions = [rest.pop(name) for name in _found(group, list(rest))]
         if isinstance(group, SameGroup):
-            one = {"params": [flat.parameters[i] for i in taken], "lr_scale": group.lr_scale}
-            settings.append(one | group.args)
+            options = {
+                "params": [flat.parameters[i] for i in positions],
+                "lr_scale": group.lr_scale,
+            }
+            param_groups.append(options | group.args)
         else:
             name = f"{group.kind.rpartition(':')[2]} {number}"
-            others[name] = group.build(flat, taken)
-    clip_norm = None if others else table.clip_norm
-    if isinstance(table, AdamW):
-        alone = table.model_copy(update={"group": [], "clip_norm": clip_norm})
+            others[name] = group.build(flat, positions)
+    clip_norm = None if others else config.clip_norm
+    if isinstance(config, AdamW):
+        ungrouped = config.model_copy(update={"group": [], "clip_norm": clip_norm})
         shard = ParameterShard([flat.slices[i] for i in rest.values()], None)
-        first = {"rest": alone.build(flat, shard)}
-        return GroupedOptimiser(flat, first | others, table.clip_norm, table.half_life_batch)
+        first = {"rest": ungrouped.build(flat, shard)}
+        return GroupedOptimiser(flat, first | others, config.clip_norm, config.half_life_batch)
     if rest:
-        left = [flat.parameters[i] for i in rest.values()]
-        settings.append({"params": left, "lr_scale": 1.0})
-    if settings:
-        own = make_optimiser("optimiser", table.kind, table.args, settings, flat, clip_norm)
+        param_groups.append(
+            {"params": [flat.parameters[i] for i in rest.values()], "lr_scale": 1.0}
+        )
+    if param_groups:
+        main = make_optimiser("optimiser", config.kind, config.args, param_groups, flat, clip_norm)
         if not others:
-            return own
-        others = {"rest": own} | others
-    return GroupedOptimiser(flat, others, table.clip_norm, None)
+            return main
+        others = {"rest": main} | others
+    return GroupedOptimiser(flat, others, config.clip_norm, None)
 
 
 def _found(group: Group, names: Sequence[str]) -> list[str]:
-    """Those that it matches."""
-    found = [name for name in names if any(fnmatchcase(name, p) for p in group.match)]
-    if not found:
+    """Return the names that match a group's patterns; raise ConfigError if there are none."""
+    matches = [name for name in names if any(fnmatchcase(name, p) for p in group.match)]
+    if not matches:
         raise ConfigError(
             f"[[optimiser.group]] match = {group.match} fits none of the parameters that "
             f"are left: {', '.join(names[:4])}, ..."
         )
-    return found
+    return matches
 
 
 class GroupedOptimiser(Optimiser):
-    """Runs several optimisers, each of some of the parameters.
+    """Steps several optimizers, each of which updates a subset of the parameters.
 
     Args:
         flat: The model.
-        parts: By the names that they have in a checkpoint.
-        clip_norm: As in the table, of all gradients together.
-        half_life_batch: As in the table.
+        parts: The optimizers, by their names in a checkpoint.
+        clip_norm: Maximum norm of all gradients together.
+        half_life_batch: The reference batch size of the moments' decay.
     """
 
     leaves_out = False
@@ -84,31 +88,31 @@ class GroupedOptimiser(Optimiser):
         self._parts = parts
 
     def _update_but(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
-        for part in self._parts.values():
-            part.step(lr, batch, unreached=unreached)
+        for optimizer in self._parts.values():
+            optimizer.step(lr, batch, unreached=unreached)
 
     def _update(self, lr: float, batch: int | None) -> None:
         self._update_but((), lr, batch)
 
     def divide(self, comm: Communicator) -> None:
-        """As `Optimiser.divide`. Collective."""
-        for part in self._parts.values():
-            part.divide(comm)
+        """Let each group's optimizer split its update work among the ranks. Collective."""
+        for optimizer in self._parts.values():
+            optimizer.divide(comm)
 
     def reset(self) -> None:
-        """As `Optimiser.reset`."""
-        for part in self._parts.values():
-            part.reset()
+        """Zero the state of every group's optimizer. Local."""
+        for optimizer in self._parts.values():
+            optimizer.reset()
 
     def state(self) -> State:
-        """What each of them remembers, "<part>.<name>". Local."""
-        return State.nested({name: part.state() for name, part in self._parts.items()})
+        """Return all optimizers' states for a checkpoint, keyed "<optimizer>.<name>". Local."""
+        return State.nested({name: optimizer.state() for name, optimizer in self._parts.items()})
 
     def load_state(self, state: State) -> None:
-        """Take it back. Local.
+        """Restore the state of every group's optimizer from a checkpoint. Local.
 
         Raises:
-            ConfigError: it is of another model or of other optimisers.
+            ConfigError: the state belongs to another model or to other optimizers.
         """
         stored = {name.partition(".")[0] for name in (*state.tensors, *state.counters)}
         if unknown := sorted(stored - self._parts.keys()):
@@ -117,5 +121,5 @@ class GroupedOptimiser(Optimiser):
                 f"{', '.join(self._parts)}; resume with the [optimiser] and [[optimiser.group]] "
                 "tables the run was started with"
             )
-        for name, part in self._parts.items():
-            part.load_state(state.below(name))
+        for name, optimizer in self._parts.items():
+            optimizer.load_state(state.below(name))

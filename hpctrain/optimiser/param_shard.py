@@ -1,11 +1,10 @@
-"""The part of the parameters that an optimiser updates.
+"""The shard of the flat parameter vector that one optimizer updates on this rank.
 
-Where ranks divide its memory each has a part. Where an [[optimiser.group]] has an optimiser of its
-own, the table's updates the rest, on all ranks alike.
+With `optimiser.sharded`, each rank has a different shard. If an [[optimiser.group]] has its own
+optimizer, the main optimizer's shard is the remaining parameters, the same on all ranks.
 
-Source: Rajbhandari et al. 2020, ZeRO, arXiv 1910.02054, stage 1. There the flat vector is cut once
-for all ranks; here each bucket of the exchange is, so that its sum can be on its way to its owners
-while backward still computes.
+Source: Rajbhandari et al. 2020, ZeRO, arXiv 1910.02054, stage 1. ZeRO splits the flat vector once;
+here each gradient bucket is split, so that its reduce-scatter overlaps the backward pass.
 """
 
 from __future__ import annotations
@@ -23,37 +22,39 @@ from hpctrain.transport.communicator import Communicator
 
 
 class ParameterShard:
-    """Entries of the flat vector. All methods are local but `norm`.
+    """The slices of the flat parameter vector that an optimizer updates on this rank.
+
+    All methods except `global_norm` are local.
 
     Args:
-        slices: Ascending, apart, none empty.
-        comm: The ranks whose shards are the whole vector; None where all have the same shard.
+        slices: Ascending, disjoint and non-empty.
+        comm: The ranks whose shards make up the full vector; None if all have the same shard.
     """
 
     def __init__(self, slices: Sequence[slice], comm: Communicator | None) -> None:
         self.slices = tuple(slices)
-        self.size = sum(where.stop - where.start for where in slices)
+        self.size = sum(piece.stop - piece.start for piece in slices)
         self._comm = comm
 
     def placed(self) -> Pieces | None:
-        """Where the entries lie, for a checkpoint; None where all ranks have the same shard."""
+        """Return the shard's spans for a checkpoint; None if all ranks have the same shard."""
         if self._comm is None:
             return None
-        return Pieces(0, 1, tuple(Span.whole(where.start, where.stop) for where in self.slices))
+        return Pieces(0, 1, tuple(Span.whole(piece.start, piece.stop) for piece in self.slices))
 
-    def within(self, outer: slice) -> Iterator[tuple[slice, slice]]:
-        """The entries of `outer` that are in this shard, in the flat vector and in the shard."""
-        before = 0
-        for where in self.slices:
-            start, stop = max(where.start, outer.start), min(where.stop, outer.stop)
+    def within(self, region: slice) -> Iterator[tuple[slice, slice]]:
+        """Yield the overlap of `region` with the shard, as flat-vector and shard slices."""
+        offset = 0
+        for piece in self.slices:
+            start, stop = max(piece.start, region.start), min(piece.stop, region.stop)
             if start < stop:
-                first = before + start - where.start
+                first = offset + start - piece.start
                 yield slice(start, stop), slice(first, first + stop - start)
-            before += where.stop - where.start
+            offset += piece.stop - piece.start
 
     def norm(self, vector_P: Tensor) -> float:
-        """Collective. The Euclidean norm of a vector of which each rank holds its shard."""
-        parts = [vector_ops.norm(vector_P[where]) for where in self.slices]
+        """Return the Euclidean norm of a vector that is sharded over the ranks. Collective."""
+        parts = [vector_ops.norm(vector_P[piece]) for piece in self.slices]
         squares = np.zeros(1)
         if parts:
             squares[0] = float(torch.stack(parts).square().sum())

@@ -10,7 +10,7 @@ from hpctrain.optimiser.param_shard import ParameterShard
 
 
 class SgdOptimiser(Optimiser):
-    """Runs [optimiser] kind = "sgd"; the keys of that table."""
+    """Fused SGD on the flat parameter vector; the keyword arguments are keys of [optimiser]."""
 
     def __init__(
         self,
@@ -23,13 +23,15 @@ class SgdOptimiser(Optimiser):
         clip_norm: float | None,
         half_life_batch: int | None,
     ) -> None:
-        memory = ["momentum_buffer"] if momentum else []
-        super().__init__(flat, memory, clip_norm, half_life_batch, shard)
+        state_names = ["momentum_buffer"] if momentum else []
+        super().__init__(flat, state_names, clip_norm, half_life_batch, shard)
         owned = self._owned(slice(0, flat.n_params))
-        self._params = [flat.params_P[there] for there, _ in owned]
-        self._grads = [flat.grads_P[there] for there, _ in owned]
+        self._params = [flat.params_P[in_flat] for in_flat, _ in owned]
+        self._grads = [flat.grads_P[in_flat] for in_flat, _ in owned]
         velocity = self.vectors.get("momentum_buffer")
-        self._velocities = [None if velocity is None else velocity[here] for _, here in owned]
+        self._velocities = [
+            None if velocity is None else velocity[in_state] for _, in_state in owned
+        ]
         self._momentum, self._nesterov, self._weight_decay = momentum, nesterov, weight_decay
 
     def _update(self, lr: float, batch: int | None) -> None:

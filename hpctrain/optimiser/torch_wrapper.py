@@ -1,4 +1,4 @@
-"""Any optimiser of torch's interface: `kind = "torch.optim:RMSprop"`, or one of the user's own."""
+"""Adapter for any `torch.optim.Optimizer`, such as `kind = "torch.optim:RMSprop"`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from hpctrain.optimiser.muon import require_hidden_matrices
 from hpctrain.state import Counter, Placed, State
 
 _ANY_LR = 1e-3
-"""Every step sets its own; some classes refuse to be made with 0."""
+"""The learning rate at construction; every step overrides it, but some classes reject 0."""
 
 
 def make_optimiser(
@@ -30,44 +30,46 @@ def make_optimiser(
     flat: FlatModel,
     clip_norm: float | None = None,
 ) -> TorchOptimiser:
-    """An optimiser of some of a model's parameters. Local.
+    """Import and instantiate a torch optimizer class for some of a model's parameters. Local.
 
     Args:
-        key: Where the configuration names it; see `load_function`.
-        kind: Its class.
-        args: Of the class.
-        groups: As torch takes them, each with "lr_scale".
+        key: The configuration key that names the class, for messages.
+        kind: The class, as "package.module:Class".
+        args: The class's keyword arguments.
+        groups: torch parameter groups, each with an additional "lr_scale".
         flat: The model.
-        clip_norm: As in the table.
+        clip_norm: Maximum gradient norm, or None.
 
     Raises:
-        ConfigError: the class is missing or refuses its arguments or parameters, or it is no
-            optimiser that can be stepped without a closure.
+        ConfigError: the class is missing, rejects its arguments or parameters, or cannot step
+            without a closure.
     """
-    make = load_function(key, kind, groups, lr=_ANY_LR, **args)
-    if make is getattr(torch.optim, "Muon", None):  # since torch 2.9
-        given = {p for group in groups for p in group["params"]}
-        require_hidden_matrices(flat, [i for i, p in enumerate(flat.parameters) if p in given])
+    cls = load_function(key, kind, groups, lr=_ANY_LR, **args)
+    if cls is getattr(torch.optim, "Muon", None):  # since torch 2.9
+        params = {p for group in groups for p in group["params"]}
+        require_hidden_matrices(flat, [i for i, p in enumerate(flat.parameters) if p in params])
     try:
-        optimizer = make(groups, lr=_ANY_LR, **args)
+        optimizer = cls(groups, lr=_ANY_LR, **args)
     except ValueError as error:
         raise ConfigError(f'"{kind}" in [optimiser]: {error}') from error
-    needs = inspect.signature(optimizer.step).parameters.get("closure")
-    if needs is not None and needs.default is inspect.Parameter.empty:
+    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    if closure is not None and closure.default is inspect.Parameter.empty:
         raise ConfigError(
             f'"{kind}" in [optimiser] computes the loss itself, several times a step; '
-            "train with it in a loop of your own (hpctrain.attach)"
+            "train with it in a custom training loop (hpctrain.attach)"
         )
     return TorchOptimiser(flat, optimizer, clip_norm)
 
 
 class TorchOptimiser(Optimiser):
-    """Runs one of torch's own. Its memory is no flat vector, so [[sync]] rules leave it alone.
+    """Wraps a `torch.optim.Optimizer` in the `Optimiser` interface.
+
+    Its state is not in flat vectors, so [[sync]] methods leave it unchanged.
 
     Args:
         flat: The model.
-        optimizer: Of its parameters, or of some; each group has "lr_scale".
-        clip_norm: As in the table.
+        optimizer: An optimizer of all or some of its parameters; each group has an "lr_scale".
+        clip_norm: Maximum gradient norm, or None.
     """
 
     leaves_out = False
@@ -78,14 +80,14 @@ class TorchOptimiser(Optimiser):
         super().__init__(flat, [], clip_norm, None, None)
         self._optimizer = optimizer
         self._fresh = deepcopy(optimizer.state_dict())
-        held = {p for group in optimizer.param_groups for p in group["params"]}
+        params = {p for group in optimizer.param_groups for p in group["params"]}
         named = zip(flat.names, flat.parameters, strict=True)
-        self._named = {name: parameter for name, parameter in named if parameter in held}
+        self._named = {name: parameter for name, parameter in named if parameter in params}
         self._resumed = False
-        """Whether the next step is the first one with a stored state."""
+        """True until the first step after loading a checkpointed state."""
 
     def _update_but(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
-        """Torch's optimisers leave out what has no gradient."""
+        """Set the unused parameters' `.grad` to None for the step, so that torch skips them."""
         for position in unreached:
             self._flat.parameters[position].grad = None
         self._update(lr, batch)
@@ -107,13 +109,14 @@ class TorchOptimiser(Optimiser):
         self._resumed = False
 
     def reset(self) -> None:
-        """As `Optimiser.reset`."""
+        """Restore the wrapped optimizer's initial state. Local."""
         self._optimizer.load_state_dict(deepcopy(self._fresh))
 
     def state(self) -> State:
-        """What it remembers, equal on all ranks: "<key>.<parameter>" and "<key>.group 0". Local.
+        """Return the wrapped optimizer's state for a checkpoint, identical on all ranks. Local.
 
-        Of a group these are the numbers that it has changed or added; the others are settings.
+        The keys are "<key>.<parameter>" and "<key>.group 0". Of a parameter group, only the numbers
+        that the optimizer changed or added are saved; the others are settings.
         """
         tensors: dict[str, Placed] = {}
         counters: dict[str, Counter] = {}
@@ -123,45 +126,43 @@ class TorchOptimiser(Optimiser):
                     tensors[f"{key}.{name}"] = Placed(value)
                 elif value is not None:
                     counters[f"{key}.{name}"] = value
-        for name, memory, fresh in self._shared():
-            for key, value in memory.items():
+        for name, entries, initial in self._shared():
+            for key, value in entries.items():
                 if isinstance(value, Tensor):
                     tensors[f"{key}.{name}"] = Placed(value)
-                elif isinstance(value, (int, float)) and key != "lr" and value != fresh.get(key):
+                elif isinstance(value, (int, float)) and key != "lr" and value != initial.get(key):
                     dtype = torch.float64 if isinstance(value, float) else None
                     tensors[f"{key}.{name}"] = Placed(torch.tensor(value, dtype=dtype))
         return State(tensors, counters)
 
     def load_state(self, state: State) -> None:
-        """Take it back. Local.
+        """Restore the wrapped optimizer's state from a checkpoint. Local.
 
         Raises:
-            ConfigError: it is of another model.
+            ConfigError: the state belongs to another model.
         """
-        known = self._named
-        shared = {name: memory for name, memory, _ in self._shared()}
-        kept: dict[str, Any] = {n: placed.tensor for n, placed in state.tensors.items()}
-        for name, value in (kept | state.counters).items():
+        params = self._named
+        shared = {name: entries for name, entries, _ in self._shared()}
+        tensors: dict[str, Any] = {n: placed.tensor for n, placed in state.tensors.items()}
+        for name, value in (tensors | state.counters).items():
             key, _, owner = name.partition(".")
-            if owner not in known and owner not in shared:
+            if owner not in params and owner not in shared:
                 raise ConfigError(
                     f"the stored optimiser state has {name}, which this model does not; resume "
                     "with the [optimiser] and [model] tables the run was started with"
                 )
             if isinstance(value, Tensor) and value.dim():
                 value = value.to(self._flat.params_P.device)
-            if owner in known:
-                self._optimizer.state[known[owner]][key] = value
+            if owner in params:
+                self._optimizer.state[params[owner]][key] = value
             else:
                 shared[owner][key] = value if value.dim() else value.item()
         lay_like_parameters(self._optimizer)
         self._resumed = True
 
     def _shared(self) -> Iterator[tuple[str, dict[Any, Any], dict[Any, Any]]]:
-        """What it keeps for many parameters: name, memory, and what that was at the start."""
-        groups = self._optimizer.param_groups
-        for number, (group, fresh) in enumerate(
-            zip(groups, self._fresh["param_groups"], strict=True)
-        ):
-            yield f"group {number}", group, fresh
+        """Yield the name, live dict and initial dict of each state that is not per parameter."""
+        pairs = zip(self._optimizer.param_groups, self._fresh["param_groups"], strict=True)
+        for number, (group, initial) in enumerate(pairs):
+            yield f"group {number}", group, initial
         yield "all groups", self._optimizer.state, self._fresh["state"]

@@ -1,16 +1,28 @@
-"""Top-k exchange: each step sends the largest accumulated entries, the rest waits in a residual.
+"""Top-k gradient sparsification: each step sends the largest elements and keeps a residual.
 
     acc_m  <- residual_m + lr * d_m      (d_m: the local update direction of node m)
-    sent_m  = the density * n entries of acc_m of largest magnitude, per bucket
+    sent_m  = the density * n elements of acc_m of largest magnitude, per bucket
     residual_m <- acc_m - sent_m
     w <- w - sum over nodes of sent_m
 
-The gradients of a node's ranks are added first, in memory that they share, and each of them works
-on its shard of the sum. Parameters of one dimension and small ones are summed whole. Details:
-`compress.feedback` (residual, momentum, decay, clipping), `sparse`, `exclusive` and `owner` (what
-travels), `shards` (who compresses what, dense sums), `compress.message` (coding).
+The selection itself is in `hpctrain/compress/topk_select.py` (on GPUs, `topk_select_gpu.py`).
 
-Source: Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1). Dense sums inside nodes and sparse
+The ranks of a node first sum their gradients in shared memory, and each then works on its shard of
+the sum. 1-D and small parameters are all-reduced densely.
+
+    exchange.py                   `TopkExchange`, which runs a step; start here
+    compression_groups.py         which rank compresses which shard, in which memory
+    bucket_policy.py              k per bucket, and sparse or dense
+    sparse_allgather.py           the base class of the sparse collectives, and "gather"
+    sparse_reduce_scatter.py      the collective "owner"
+    exclusive_partition.py        the collective "exclusive"
+    compress/error_feedback.py    residual, momentum, weight decay and clipping
+    compress/sparse_codec.py      the wire format
+
+A new sparse collective subclasses `SparseCollective` and is listed in `compression_groups.KINDS`.
+An exchange that is not top-k goes into the parent package, `hpctrain.exchange`.
+
+Source: Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1). Dense sums within nodes and a sparse
 exchange between them were proposed for GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
 """
 

@@ -1,4 +1,4 @@
-"""Carries the buckets of a step through the phases of their exchange while backward computes."""
+"""Runs the communication of gradient buckets as interleaved generators during backward."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ from hpctrain.transport.communicator import Handle
 from hpctrain.transport.pinned_memory import HostCopy
 
 BucketTask = Iterator[Handle]
-"""One bucket's exchange: yields whatever must be complete before it goes on. A phase is what lies
-between two yields."""
+"""One bucket's exchange, as a generator that yields each handle it must wait for. The code between
+two yields is a phase.
+"""
 
 THREADED_FROM = 1 << 18
-"""With fewer parameters a thread for the buckets costs more than it hides."""
+"""Minimum model size for a background thread; below it, the thread costs more than it hides."""
 _POLL_S = 2e-4
 _SPINS_S = 1e-3
-"""So long a task is asked for without a pause when nothing else is left to do."""
+"""Seconds to poll without sleeping while waiting for the remaining tasks."""
 
 
 class _Running:
-    """A task that has begun."""
+    """A started bucket task, with its current phase and the handle that it waits for."""
 
     def __init__(self, index: int, task: BucketTask) -> None:
         self.index = index
@@ -34,34 +35,35 @@ class _Running:
         self.advance()
 
     def advance(self) -> None:
-        """Run the next phase."""
+        """Resume the task until it yields its next handle or ends."""
         self.handle = next(self._task, None)
         self.phase += 1
 
 
 class BucketPipeline:
-    """Runs tasks side by side in one thread. Collective, since tasks communicate.
+    """Interleaves the buckets' communication tasks in one thread. Collective.
 
-    Tasks begin in the order of `start`. A task enters a phase only when those before it have
-    entered theirs, so that all ranks make the calls of one phase in the same order; each phase
-    needs a communicator of its own. While backward runs nothing waits for one task alone: ranks
-    that are ahead must not keep others from beginning the buckets that these wait for.
+    Tasks begin in the order of `start`. A task enters a phase only after all earlier tasks have
+    entered it, so all ranks issue the collectives of one phase in the same order; each phase needs
+    its own communicator. During backward the pipeline never blocks on a single task, so that a rank
+    that is ahead still starts the buckets that other ranks wait for.
 
-    A GPU's work for a bucket is a phase too. It is queued for all buckets before the host waits for
-    the first one's, and so the host waits once a step, however many there are.
+    A bucket's GPU work is also a phase. It is queued for all buckets before the host waits for the
+    first, so the host synchronizes once per step for any number of buckets.
 
     Args:
-        threaded: Run in a background thread; else everything runs in `finish`.
-        device: Where the gradients are.
+        threaded: Run the tasks in a background thread; otherwise they all run in `finish`.
+        device: The device of the gradients.
     """
 
     def __init__(self, *, threaded: bool, device: torch.device | None = None) -> None:
         self.current = -1
         self._device = device
         self.in_turn = False
-        """Run tasks one after another in `finish`, timed; to be set before the first `start`."""
+        """If True, `finish` runs and times the tasks one by one. Set it before the first `start`.
+        """
         self.seconds: dict[int, float] = {}
-        """Of each task that ran in turn."""
+        """Duration of each task that ran sequentially, by bucket index."""
         self._begun: list[_Running] = []
         self._waiting: list[tuple[int, BucketTask]] = []
         self._queue: queue.SimpleQueue[tuple[int, BucketTask] | bool] = queue.SimpleQueue()
@@ -73,14 +75,14 @@ class BucketPipeline:
             self._thread.start()
 
     def start(self, index: int, task: BucketTask) -> None:
-        """Begin a task, without waiting."""
+        """Submit a bucket's communication task without waiting for it."""
         if self._thread and not self.in_turn:
             self._queue.put((index, task))
         else:
             self._waiting.append((index, task))
 
     def finish(self) -> None:
-        """Wait until every task has ended."""
+        """Wait until all submitted tasks have ended, and re-raise a background thread's error."""
         if self._error is not None:
             raise self._error
         if self._thread and not self.in_turn:
@@ -100,7 +102,7 @@ class BucketPipeline:
             self._drain()
 
     def close(self) -> None:
-        """End the thread. Local."""
+        """Stop the background thread. Local."""
         if self._thread:
             self._queue.put(False)
             if self._error is None and not self._begun:
@@ -108,8 +110,9 @@ class BucketPipeline:
             self._thread = None
 
     def _serve(self) -> None:
+        """Start queued tasks and poll the running ones; True means drain, and False exit."""
         if self._device is not None and self._device.type == "cuda":
-            torch.cuda.set_device(self._device)  # a thread begins with GPU 0
+            torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
         while True:
             try:
                 item = self._queue.get(timeout=_POLL_S if self._begun else None)
@@ -135,7 +138,7 @@ class BucketPipeline:
         self._tidy()
 
     def _poll(self) -> bool:
-        """Advance every task whose turn it is and whose handle is complete; whether any was."""
+        """Advance each task whose handle is complete, in order; return True if any advanced."""
         furthest, advanced = None, False
         for running in self._begun:
             while (
@@ -151,7 +154,7 @@ class BucketPipeline:
         return advanced
 
     def _drain(self) -> None:
-        """Advance all tasks to their end; a long wait leaves the processor to others."""
+        """Run all started tasks to completion, sleeping between polls during a long wait."""
         last_s = time.perf_counter()
         while self._begun:
             if self._poll():

@@ -1,6 +1,6 @@
-"""What each bucket does at a step: how many entries it sends, or that all of it is summed.
+"""Decides for each bucket and step how many elements top-k sends, or that the bucket is dense.
 
-Measures what a message costs here: latency, and seconds per byte sent.
+It also measures the network's latency and bandwidth for density tuning.
 """
 
 from __future__ import annotations
@@ -31,28 +31,29 @@ _LARGE = 1 << 17
 def second_cost(
     comm: Communicator, kind: str, coding: Coding, compute_s: float = 0.0
 ) -> SecondCost:
-    """Collective. Seconds of a step by the bits of its payload, equal on all ranks.
+    """Measure the network, and model a step's seconds by its payload. Collective.
+
+    The result is identical on all ranks.
 
     Args:
-        comm: The parties; some all-gathers of 128 KiB per party go over it.
-        kind: The sparse exchange, which decides how often a bit of payload is sent.
-        coding: How entries travel.
-        compute_s: Time of a step that communication does not hide; the largest of all ranks counts.
+        comm: One rank per compression group; it runs a few all-gathers of 128 KiB per rank.
+        kind: The sparse collective, which determines how often each payload bit is sent.
+        coding: The wire format of the elements.
+        compute_s: Step time that communication does not overlap; the maximum over ranks is used.
     """
     if comm.size == 1:
         return SecondCost(0.0, 0.0, compute_s)
     small, large = (_median_s(comm, nbytes) for nbytes in (8, _LARGE))
-    found = np.array([small, max(large - small, 0.0), compute_s])
-    comm.allreduce(found, "max")
-    latency_s, large_s, compute_s = found.tolist()
+    timings = np.array([small, max(large - small, 0.0), compute_s])
+    comm.allreduce(timings, "max")
+    latency_s, large_s, compute_s = timings.tolist()
     per_byte_s = large_s / (_LARGE * (comm.size - 1))
-    sent_per_payload_byte = KINDS[kind].sent_bytes(comm.size, coding, 1000) / (
-        1000 * coding.entry_bytes()
-    )
-    return SecondCost(latency_s, per_byte_s * sent_per_payload_byte / 8, compute_s)
+    fan_out = KINDS[kind].sent_bytes(comm.size, coding, 1000) / (1000 * coding.entry_bytes())
+    return SecondCost(latency_s, per_byte_s * fan_out / 8, compute_s)
 
 
 def _median_s(comm: Communicator, nbytes: int) -> float:
+    """Return the median seconds of an all-gather of `nbytes` per rank. Collective."""
     send, recv = np.zeros(nbytes, np.uint8), np.zeros(nbytes * comm.size, np.uint8)
     seconds = []
     for _ in range(_REPEATS):
@@ -68,22 +69,24 @@ _TIMED_STEPS = 5
 
 
 class BucketChoice:
-    """The choices of a run. Collective to make; equal on all ranks at every step.
+    """Chooses k, and sparse or dense communication, for each bucket at each step.
+
+    The choices are identical on all ranks. Construction is collective.
 
     Args:
-        config: The [exchange] table.
-        shards: Their counts are set here.
-        parties: Who compresses.
-        comm: All ranks, for this object alone.
+        config: The [exchange] section.
+        shards: The gradient shards, whose k this object sets.
+        groups: The compression groups.
+        comm: All ranks; no other object may use this communicator.
     """
 
     def __init__(
-        self, config: TopkSettings, shards: Shards, parties: Parties, comm: Communicator
+        self, config: TopkSettings, shards: Shards, groups: Parties, comm: Communicator
     ) -> None:
         self._always = [shards_[0].sparse is None for shards_ in shards.by_bucket]
         self.whole = list(self._always)
-        """Which buckets are summed whole at this step."""
-        self._counts = Counts(config, shards, parties)
+        """For each bucket, True if it is all-reduced densely in this step."""
+        self._counts = Counts(config, shards, groups)
         self._switch: Switch | None = None
         if not all(self._always):
             self._switch = config.make_switch(len(self._always), comm)
@@ -92,100 +95,99 @@ class BucketChoice:
 
     @property
     def measures(self) -> bool:
-        """Whether this step's buckets go one after another, to be timed."""
+        """True if this step's buckets run sequentially, so that each can be timed."""
         return self._switch is not None and self._switch.measures
 
     @property
     def sums_in_gradients(self) -> bool:
-        """Whether this step's sums lie where the next backward writes."""
+        """True if this step leaves dense sums in the memory that the next backward overwrites."""
         return self.whole != self._always
 
     def begin(self, step: int) -> None:
-        """Decide a step. Local."""
+        """Set each bucket's k and its sparse or dense mode for this step. Local."""
         self._step = step
         warming = self._counts.begin(step)
         modes = self._switch.whole if self._switch else [False] * len(self._always)
-        self.whole = [
-            always or warming or chosen for always, chosen in zip(self._always, modes, strict=True)
-        ]
+        self.whole = [warming or any(flags) for flags in zip(self._always, modes, strict=True)]
 
     def wanted(self, feedback: AnyFeedback) -> Generator[Handle, None, int]:
-        """How many entries this party would like to send of a shard. Local."""
+        """Return the k that this group proposes for a shard, yielding GPU handles. Local."""
         return self._counts.wanted(feedback)
 
     def learn(
         self,
-        wanted: np.ndarray,
+        proposed_k: np.ndarray,
         exposed_s: float,
         exchange_s: Mapping[int, float],
         apply_s: Sequence[float],
     ) -> None:
-        """Collective. Learn from the step that ended.
+        """Update k and the sparse or dense modes from the step that just ended. Collective.
 
         Args:
-            wanted: (buckets, places), agreed.
-            exposed_s: What the step waited for the exchange.
-            exchange_s: Seconds by bucket, where `measures`.
-            apply_s: Seconds per bucket.
+            proposed_k: (buckets, shards); the groups' mean proposals, identical on all ranks.
+            exposed_s: Seconds that the step waited for the exchange.
+            exchange_s: Communication seconds by bucket, if the step was timed.
+            apply_s: Seconds spent on applying each bucket.
         """
         now = time.perf_counter()
         step_s = now - self._began
-        self._counts.learn(wanted, step_s - exposed_s)
-        if self._switch and self._step >= self._warmup_steps:  # it times the density that stays
-            of_bucket = [exchange_s.get(bucket, 0.0) for bucket in range(len(apply_s))]
-            self._switch.learn(step_s, of_bucket, apply_s)
+        self._counts.learn(proposed_k, step_s - exposed_s)
+        if self._switch and self._step >= self._warmup_steps:  # time only the final density
+            bucket_s = [exchange_s.get(bucket, 0.0) for bucket in range(len(apply_s))]
+            self._switch.learn(step_s, bucket_s, apply_s)
         self._began = now
 
     def tally(self) -> dict[str, float]:
-        """Share of the steps' time that retries took. Local."""
+        """Return the fraction of the training time spent on re-timing the other mode. Local."""
         if self._switch is None or not self._switch.total_s:
             return {}
         return {"retry_share": self._switch.retry_s / self._switch.total_s}
 
     def counters(self) -> dict[str, Counter]:
-        """What a checkpoint keeps. Local."""
+        """Return the tuned k and the sparse or dense modes for a checkpoint. Local."""
         return self._counts.counters() | (self._switch.counters() if self._switch else {})
 
     def undo(self, counters: Mapping[str, Counter]) -> None:
-        """Go back to the counts that were taken from gradients; measured times stay. Local."""
+        """Restore the tuned k from a snapshot, but keep the measured timings. Local."""
         self._counts.load_counters(counters)
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Take stored choices. Local."""
+        """Restore the tuned k and the sparse or dense modes from a checkpoint. Local."""
         self._counts.load_counters(counters)
         if self._switch:
             self._switch.load_counters(counters)
 
 
 class Counts:
-    """Sets the counts of all shards, equal on all ranks, since agreed numbers decide.
+    """Sets every shard's k from the density, its warm-up, or the tuner's proposals.
+
+    Only all-reduced values are used, so the result is identical on all ranks.
 
     Args:
-        config: The [exchange] table.
-        shards: All shards.
-        parties: Who compresses.
+        config: The [exchange] section.
+        shards: All gradient shards.
+        groups: The compression groups.
     """
 
-    def __init__(self, config: TopkSettings, shards: Shards, parties: Parties) -> None:
-        self._config, self._shards, self._parties = config, shards, parties
-        self._warmup = warmup_of(config, shards.kind, parties.count)
-        self._sends_all = config.sends_all
+    def __init__(self, config: TopkSettings, shards: Shards, groups: Parties) -> None:
+        self._config, self._shards, self._parties = config, shards, groups
+        self._warmup = warmup_of(config, shards.kind, groups.count)
         self._compute_s: list[float] = []
         self._tuned: TunedDensity | None = None
         if config.tune is not None and config.tune.cost != "seconds":
             self._tuned = self._make_tuned(0.0)
         self._follows = False
-        """Whether the counts are those that the gradients asked for."""
+        """True if the shards' k come from the tuner instead of a fixed density."""
         self._density: float | None = None
-        """Of which the counts are, where they are of one."""
+        """The density from which the current k were computed; None if they are tuned."""
 
     def begin(self, step: int) -> bool:
-        """Set the counts of a step. Whether everything is summed at this step. Local."""
+        """Set each shard's k for this step; return True if the entire step is dense. Local."""
         if step < self._config.warmup_steps:
             density = self._warmup.density_at(step)
             if density == 1.0:
                 return True
-        elif self._sends_all:
+        elif self._config.sends_all:
             return True
         elif self._follows:
             return False
@@ -199,18 +201,20 @@ class Counts:
         return False
 
     def wanted(self, feedback: AnyFeedback) -> Generator[Handle, None, int]:
-        """How many entries this party would like to send of a shard. Local."""
+        """Return the tuner's k for a shard from a sample of it; 0 without tuning. Local."""
         if self._tuned is None:
             return 0
-        where = slice(None, None, max(1, feedback.n // _SAMPLE))
-        yield from feedback.ask_sample(where)
-        return self._tuned.propose(np.abs(feedback.sample(where)), feedback.n)
+        region = slice(None, None, max(1, feedback.n // _SAMPLE))
+        yield from feedback.ask_sample(region)
+        return self._tuned.propose(np.abs(feedback.sample(region)), feedback.n)
 
-    def learn(self, wanted: np.ndarray, compute_s: float) -> None:
-        """Take over what the parties wanted on average, for the next step. Local, or collective.
+    def learn(self, proposed_k: np.ndarray, compute_s: float) -> None:
+        """Use the groups' mean proposals as the k of the next step.
+
+        Collective in the one step that measures the network, otherwise local.
 
         Args:
-            wanted: (buckets, places).
+            proposed_k: (buckets, shards).
             compute_s: Seconds of the step outside the exchange.
         """
         if self._config.tune is None:
@@ -220,21 +224,21 @@ class Counts:
             if len(self._compute_s) == _TIMED_STEPS:
                 self._tuned = self._make_tuned(statistics.median(self._compute_s))
             return
-        for shards, means in zip(self._shards.by_bucket, wanted, strict=True):
+        for shards, means in zip(self._shards.by_bucket, proposed_k, strict=True):
             for shard, mean in zip(shards, means, strict=True):
                 if mean > 0:
                     shard.set_count(min(shard.plan.count, max(1, round(mean))))
                     self._follows, self._density = True, None
 
     def counters(self) -> dict[str, Counter]:
-        """Counts that follow the gradient, as text. Local."""
+        """Return the shards' tuned k as a string for a checkpoint; empty if not tuned. Local."""
         if not self._follows:
             return {}
         rows = (",".join(str(s.count) for s in shards) for shards in self._shards.by_bucket)
         return {"counts": ";".join(rows)}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Take stored counts, if there are any and of as many shards. Local."""
+        """Restore the tuned k from a checkpoint, if it has them for as many shards. Local."""
         self._follows, self._density = False, None
         text = str(counters.get("counts", ""))
         rows = [row.split(",") for row in text.split(";")]
@@ -246,13 +250,13 @@ class Counts:
             self._follows = True
 
     def _make_tuned(self, compute_s: float) -> TunedDensity:
-        """Collective where seconds count: they are measured."""
+        """Create the density tuner. Collective if the cost is "seconds", which is measured."""
         config, tune = self._config, self._config.tune
         assert tune is not None
         seconds = SecondCost(0.0, 0.0)
         if tune.cost == "seconds":
-            across = self._parties.phases[0]
-            seconds = second_cost(across, self._shards.kind, config.coding, compute_s)
+            comm = self._parties.phases[0]
+            seconds = second_cost(comm, self._shards.kind, config.coding, compute_s)
         compressor: Compressor = "sign" if config.values == "sign" else "top"
         return TunedDensity(
             tune.cost_of(seconds),

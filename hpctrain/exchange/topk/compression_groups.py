@@ -1,7 +1,8 @@
-"""Who compresses which part of the gradient, in which memory, and what waits there.
+"""Assigns gradient shards to ranks for top-k, and owns their shared memory and residuals.
 
-The parties are nodes, whose ranks add up in shared memory first, or single ranks. Each bucket is
-cut into shards, one for each rank of the smallest party.
+A compression group is a set of ranks that select from one common sum of their gradients: either a
+node, whose ranks first sum in shared memory, or a single rank. Each bucket is split into shards,
+one for each rank of the smallest group.
 """
 
 from __future__ import annotations
@@ -31,84 +32,77 @@ if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
 
 KINDS: dict[str, type[Sparse]] = {"gather": Gather, "exclusive": Exclusive, "owner": Owner}
+"""The sparse collectives, by the value of `exchange.algorithm`."""
 PHASES = 4
-"""Communicators of an exchange, one for each of at most three phases (`pipeline.py`), and the
-last one for sums."""
+"""Number of communicators between groups: one for each of up to three phases of a sparse collective
+(`bucket_pipeline.py`), and the last for dense all-reduces.
+"""
 _COLUMNS = 6
 _FRESH_SQ = 5
-"""The column that `_fresh_norm` writes; the others are `post`'s."""
-_ALIGN = 64
+"""The report column for the gradient's squared norm; `write_report` fills the others."""
 
 
 class Parties:
-    """The parties, and this rank's place in its own. Collective to make.
+    """The groups of ranks that compress a common gradient sum, and their communicators.
 
-    The vector of a party is cut in as many shards as the smallest party has ranks. Place p of a
-    party works on shard p, with the ranks at place p of the other parties; with uneven nodes some
-    ranks have no place and only read.
+    A group is a node or a single rank. Its gradient is split into as many shards as the smallest
+    group has ranks. Rank p of a group works on shard p, together with rank p of the other groups.
+    On nodes with more ranks, the extra ranks have no shard and only read the results. Construction
+    is collective.
 
     Args:
-        comm: All ranks; splits of it are used, with a ledger of their own.
-        by_node: Whether nodes are the parties; else every rank is one.
+        comm: All ranks. Splits of it are used, with a separate traffic counter.
+        by_node: Make each node a group; otherwise each rank is one.
     """
 
     def __init__(self, comm: Communicator, *, by_node: bool) -> None:
-        own = comm.duplicate()
-        self.everyone = own.duplicate()
-        """All ranks, for agreements outside the pipeline."""
-        # The pipeline's thread counts by itself: a ledger is not made for two threads at a time.
-        self.ledger = own.ledger = Ledger()
+        private = comm.duplicate()
+        self.everyone = private.duplicate()
+        """Communicator of all ranks, for collectives outside the bucket pipeline."""
+        # The pipeline's thread gets its own traffic counter, because counters are not thread-safe.
+        self.ledger = private.ledger = Ledger()
         topology = comm.topology
         if by_node:
-            inside, across = own.node(), own.cross()
+            inside, across = private.node(), private.cross()
             sizes = [len(topology.ranks_on(node)) for node in range(topology.n_nodes)]
             self.count, self.places = topology.n_nodes, min(sizes)
             self.mine = topology.node_of[comm.rank]
         else:
-            inside, across = own.split_by(range(comm.size)), own
+            inside, across = private.split_by(range(comm.size)), private
             self.count, self.places = comm.size, 1
             self.mine = comm.rank
-        self.inside = inside
+        self.inside, self.across = inside, across
         self.place = inside.rank if inside.rank < self.places else None
-        self.across = across
         self.phases = [across.duplicate() for _ in range(PHASES)]
 
     def count_into(self, ledger: Ledger, seconds: float) -> None:
-        """Add what was sent since the last call, and seconds of waiting, to `ledger`. Local."""
+        """Add the bytes sent since the last call, and the seconds waited, to `ledger`. Local."""
         sent = self.ledger
-        ledger.add(
-            intra=sent.bytes_sent_intra,
-            inter=sent.bytes_sent_inter,
-            seconds=seconds,
-            source=sent.source,
-        )
+        intra, inter = sent.bytes_sent_intra, sent.bytes_sent_inter
+        ledger.add(intra=intra, inter=inter, seconds=seconds, source=sent.source)
         sent.bytes_sent_intra = sent.bytes_sent_inter = 0
-
-    def memory(self, nbytes: int) -> PartyMemory:
-        """Collective. Memory of `nbytes` per rank that all ranks of the party see."""
-        return PartyMemory(self.inside, nbytes)
 
 
 class PartyMemory:
-    """One slice of bytes per rank of a party; plain memory where the party is one rank."""
+    """Shared memory with one byte slice per rank of a node; plain memory for a single rank."""
 
-    def __init__(self, inside: Communicator, nbytes: int) -> None:
+    def __init__(self, comm: Communicator, nbytes: int) -> None:
         self._window: SharedWindow | None = None
-        if inside.size == 1:
+        if comm.size == 1:
             self.slices = [np.zeros(nbytes, np.uint8)]
         else:
-            self._window = inside.window(nbytes)
+            self._window = comm.window(nbytes)
             self.slices = list(self._window.slices)
-            self.slices[inside.rank][:] = 0
+            self.slices[comm.rank][:] = 0
             self.fence()
 
     def fence(self) -> None:
-        """Collective over the party. Stores made before it are seen by all its ranks after it."""
+        """Barrier after which all ranks of the group see each other's writes. Collective."""
         if self._window:
             self._window.fence()
 
     def close(self) -> None:
-        """Collective over the party. The slices must not be used afterwards."""
+        """Free the shared memory; its slices must not be used afterwards. Collective."""
         self.slices = []
         if self._window:
             self._window.close()
@@ -116,61 +110,66 @@ class PartyMemory:
 
 @dataclass(frozen=True)
 class ShardPlan:
-    """What all ranks know of a shard."""
+    """The element range and shared-memory layout of one gradient shard, known to all ranks."""
 
     start: int
     stop: int
-    """Entries [start, stop) of the flat vector."""
+    """The shard covers the elements [start, stop) of the flat vector."""
     count: int
-    """Most entries that a party sends per step; 0: the shard is always summed whole."""
+    """Maximum number of elements that a group sends per step; 0 if the shard is always dense."""
     inbox: slice
-    """Bytes in the memory of the rank at the shard's place: messages, or the sum of a shard that is
-    always summed whole."""
+    """Byte range, in the shared memory of the shard's rank, for received messages or for the sum of
+    an always dense shard.
+    """
     residual: slice
-    """Bytes there for the residual; none where only its own rank reads it."""
+    """Byte range in the same memory for the residual; empty if no other rank reads it."""
 
     @property
     def n(self) -> int:
-        """Number of entries."""
+        """Number of elements in the shard."""
         return self.stop - self.start
 
     def within(self, slices: Sequence[slice]) -> list[slice]:
-        """What the shard has of these parts of the flat vector, counted from its start. Local."""
+        """Intersect slices of the flat vector with the shard, relative to its start. Local."""
         cuts = [(max(w.start, self.start), min(w.stop, self.stop)) for w in slices]
         return [slice(a - self.start, b - self.start) for a, b in cuts if a < b]
 
 
 @dataclass
 class Shard:
-    """A shard on this rank."""
+    """One shard of a gradient bucket, with its sparse collective and its error feedback."""
 
     plan: ShardPlan
     place: int
-    """The ranks at this place of each party work on it."""
+    """The index, within each group, of the rank that works on this shard."""
     sum_N: np.ndarray
-    """Where a whole exchange leaves its sum: the inbox of a shard that is always summed whole, else
-    the gradient of the rank at that place."""
+    """The buffer for the result of a dense all-reduce: the inbox if the shard is always dense,
+    otherwise the gradient of the shard's rank.
+    """
     sparse: Sparse | None
-    """None where the shard is always summed whole."""
+    """The shard's sparse collective; None if the shard is always dense."""
     feedback: AnyFeedback | None = None
-    """On the rank at that place."""
+    """The shard's error feedback; None except on the rank that works on the shard."""
     count: int = 0
-    """Entries that each party sends at this step, unless all are summed."""
+    """Number of elements that each group sends in this step, unless the step is dense."""
 
     def set_count(self, count: int) -> None:
-        """Send so many entries from now on; equal on all ranks. Local."""
+        """Set the number of elements sent per step; it must be the same on all ranks. Local."""
         if self.sparse is not None and count != self.count:
             self.sparse.set_count(count)
             self.count = count
 
     def sum_whole(self, feedback: AnyFeedback, comm: Communicator) -> Agreed:
-        """Collective over the parties. Sum all entries: of small parameters, in warm-up, alone.
+        """All-reduce the shard's entire accumulator between the groups. Collective.
 
-            sent_m = acc_m;  residual_m = 0;  update = sum over parties m of acc_m
+        This is used for small parameters, during warm-up, and with a single group:
 
-        with what the sparse exchanges of the steps before have left with a party. The sum replaces
-        acc, and the ranks of the party read it there. Bytes sent per party: those of a ring in
-        float32, 2 (M - 1) / M x 4 n. Blocks: background reductions of MPI libraries are slow.
+            sent_m = acc_m;  residual_m = 0;  update = sum over groups m of acc_m
+
+        It includes any residual that earlier sparse collectives left with the group. The sum
+        replaces acc, where the group's ranks read it. Each group sends 2 (M - 1) / M x 4 n bytes (a
+        ring in float32). The call blocks, because the non-blocking reductions of MPI libraries are
+        slow.
         """
         total, finite = feedback.total()
         if self.sparse is not None:
@@ -182,94 +181,93 @@ class Shard:
         return Agreed(finite)
 
 
+def _align_up(nbytes: int) -> int:
+    """Round a byte offset up to the next cache line."""
+    return -(-nbytes // 64) * 64
+
+
 def plan_shards(
     config: TopkSettings,
     kind: str,
-    density: float,
     buckets: Sequence[Bucket],
     small: Sequence[bool],
-    parties: int,
-    places: int,
+    groups: Parties,
     offset: int,
-    *,
     shows_residuals: bool,
 ) -> list[list[ShardPlan]]:
-    """Each bucket cut into one shard per place, with room for its messages. Local, pure.
+    """Split each bucket into shards, and reserve shared memory for their messages. Local.
 
     Args:
-        config: The [exchange] table.
-        kind: The sparse exchange.
-        density: The largest of the sparse steps.
-        buckets: In index order.
-        small: Which of them are always summed whole.
-        parties: How many compress.
-        places: Shards per bucket.
-        offset: Bytes before the first inbox.
-        shows_residuals: Whether the ranks of a party read each other's residuals.
+        config: The [exchange] section.
+        kind: The sparse collective.
+        buckets: The buckets in index order.
+        small: For each bucket, True if it is always all-reduced densely.
+        groups: The compression groups.
+        offset: Bytes of shared memory before the first inbox.
+        share_residuals: Reserve shared memory so that a group's ranks can read all its residuals.
 
     Returns:
-        By bucket, then by place.
+        The layouts by bucket, then by shard index.
     """
-    plans = []
-    for bucket, whole in zip(buckets, small, strict=True):
-        shards = []
-        end = offset
-        for place in range(places):
-            start, stop = shard_bounds(bucket.stop - bucket.start, place, places)
+    plans, size = [], groups.count
+    density = largest_density(config, kind, size)
+    for bucket, is_dense in zip(buckets, small, strict=True):
+        shards, end = [], offset
+        for shard_id in range(groups.places):
+            start, stop = shard_bounds(bucket.stop - bucket.start, shard_id, groups.places)
             n = stop - start
-            all_of_it = whole or parties == 1 or config.sends_all
-            count = 0 if all_of_it else config.count(n, density)
-            nbytes = KINDS[kind].inbox_bytes(n, parties, config.coding, count) if count else 4 * n
+            k = 0 if is_dense or size == 1 or config.sends_all else config.count(n, density)
+            nbytes = KINDS[kind].inbox_bytes(n, size, config.coding, k) if k else 4 * n
             inbox = slice(offset, offset + nbytes)
-            at = -(-inbox.stop // _ALIGN) * _ALIGN
-            residual = slice(at, at + 4 * n * bool(shows_residuals and count))
-            shards.append(
-                ShardPlan(bucket.start + start, bucket.start + stop, count, inbox, residual)
-            )
-            end = max(end, -(-residual.stop // _ALIGN) * _ALIGN)
+            at = _align_up(inbox.stop)
+            residual = slice(at, at + 4 * n * bool(shows_residuals and k))
+            shards.append(ShardPlan(bucket.start + start, bucket.start + stop, k, inbox, residual))
+            end = max(end, _align_up(residual.stop))
         plans.append(shards)
         offset = end
     return plans
 
 
-def warmup_of(config: TopkSettings, kind: str, parties: int) -> Warmup:
-    """The warm-up of these settings. Local."""
+def warmup_of(config: TopkSettings, kind: str, groups: int) -> Warmup:
+    """Create the density warm-up schedule for a collective and a number of groups. Local."""
 
     def volume(density: float) -> float:
-        sent = KINDS[kind].sent_bytes(parties, config.coding, 1_000_000)
-        return density * sent / (8e6 * (parties - 1) / parties) if parties > 1 else 0.0
+        sent = KINDS[kind].sent_bytes(groups, config.coding, 1_000_000)
+        return density * sent / (8e6 * (groups - 1) / groups) if groups > 1 else 0.0
 
     return Warmup(config.density, config.warmup_steps, volume)
 
 
-def largest_density(config: TopkSettings, kind: str, parties: int) -> float:
-    """The largest density of a run's sparse steps, for which messages need room. Local."""
-    stages = [density for density in warmup_of(config, kind, parties).stages if density < 1.0]
+def largest_density(config: TopkSettings, kind: str, groups: int) -> float:
+    """Return the highest density of any sparse step, which sizes the message buffers. Local."""
+    stages = [density for density in warmup_of(config, kind, groups).stages if density < 1.0]
     highest = config.tune.highest if config.tune else 0.0
     return max(config.density, highest, *stages)
 
 
 @dataclass(frozen=True)
 class ShardReport:
-    """What the exchanges of all shards agreed on."""
+    """Statistics of one step's top-k exchange, combined over all shards and groups."""
 
     finite: bool
     residual_sq: float
-    """Sum over parties and entries."""
+    """Sum of the squared norms of all residuals."""
     wanted: np.ndarray
-    """(buckets, places): mean over parties of the entries they want to send."""
+    """(buckets, shards): the k proposed for the next step, averaged over the groups."""
     xi: float
-    """See `xi`; NaN where it was not measured."""
+    """The convergence constant of `convergence_monitor.py`; NaN if it was not measured."""
 
 
 class Shards:
-    """The shards. Collective to make; moves the model's gradients into shared memory.
+    """The model's gradient split into top-k shards, with their residuals and shared memory.
+
+    Construction is collective, and moves the model's gradients into the node's shared memory.
 
     Args:
-        config: The [exchange] table.
-        context: Model, ranks and update rule.
-        buckets: In index order.
-        parties: Who compresses.
+        config: The [exchange] section.
+        context: The model, the ranks and the optimizer settings.
+        buckets: The buckets in index order.
+        groups: The compression groups.
     """
 
     def __init__(
@@ -277,82 +275,76 @@ class Shards:
         config: TopkSettings,
         context: ExchangeContext,
         buckets: Sequence[Bucket],
-        parties: Parties,
+        groups: Parties,
     ) -> None:
-        self._config, self._parties, self._flat = config, parties, context.flat
+        self._config, self._parties, self._flat = config, groups, context.flat
         self._coding = config.coding
         self.kind = config.algorithm
         if self.kind == "auto":
-            self.kind = "gather" if parties.count == 2 or not config.feedback else "owner"
+            self.kind = "gather" if groups.count == 2 or not config.feedback else "owner"
         self._rule = context.local_rule(
-            config.gives, parties.count, feedback=config.feedback, masking=config.masking
+            config.gives, groups.count, feedback=config.feedback, masking=config.masking
         )
         before_selection = context.optimiser if config.gives == "update" else None
         self._clip_norm = before_selection.clip_norm if before_selection else None
         self._scaling: Scaling | None = None
         if isinstance(before_selection, AdamW):
             b1, b2 = before_selection.betas
-            self._scaling = Scaling((b1, b2), before_selection.eps, parties.count)
+            self._scaling = Scaling((b1, b2), before_selection.eps, groups.count)
         self._updates = np.zeros(len(context.flat.parameters))
-        """By parameter: in how many updates a loss reached it."""
+        """For each parameter, the number of updates in which it received a gradient."""
         self._on_host = context.on_host
         grad_bytes = 4 * context.flat.n_params if self._on_host else 0
-        board_start = -(-grad_bytes // _ALIGN) * _ALIGN
-        board_bytes = 8 * _COLUMNS * len(buckets)
-        plans = plan_shards(
-            config,
-            self.kind,
-            largest_density(config, self.kind, parties.count),
-            buckets,
-            [config.comes_last(context.flat.shapes[bucket.parameters[0]]) for bucket in buckets],
-            parties.count,
-            parties.places,
-            -(-(board_start + board_bytes) // _ALIGN) * _ALIGN,
-            shows_residuals=self._scaling is not None and self._on_host,
-        )
+        report_start = _align_up(grad_bytes)
+        report_bytes = 8 * _COLUMNS * len(buckets)
+        small = [config.comes_last(context.flat.shapes[bucket.parameters[0]]) for bucket in buckets]
+        offset = _align_up(report_start + report_bytes)
+        shared = self._scaling is not None and self._on_host
+        plans = plan_shards(config, self.kind, buckets, small, groups, offset, shared)
         nbytes = max((plan.residual.stop for shards in plans for plan in shards), default=0)
-        self.memory = parties.memory(max(nbytes, board_start + board_bytes))
+        self.memory = PartyMemory(groups.inside, max(nbytes, report_start + report_bytes))
         self._gradients = [part[:grad_bytes].view(np.float32) for part in self.memory.slices]
         self._boards = [
-            part[board_start : board_start + board_bytes].view(np.float64).reshape(-1, _COLUMNS)
-            for part in self.memory.slices[: parties.places]
+            part[report_start : report_start + report_bytes].view(np.float64).reshape(-1, _COLUMNS)
+            for part in self.memory.slices[: groups.places]
         ]
         if self._on_host:
-            context.flat.place_gradients(torch.from_numpy(self._gradients[parties.inside.rank]))
+            context.flat.place_gradients(torch.from_numpy(self._gradients[groups.inside.rank]))
         self.by_bucket = [
-            [self._make(plan, place) for place, plan in enumerate(shards)] for shards in plans
+            [self._make(plan, shard_id) for shard_id, plan in enumerate(shards)] for shards in plans
         ]
         self.mine = [
-            None if parties.place is None else shards[parties.place] for shards in self.by_bucket
+            None if groups.place is None else shards[groups.place] for shards in self.by_bucket
         ]
-        """This rank's shard of each bucket."""
+        """This rank's shard of each bucket; None on a rank without a shard."""
         self.largest = max((plan.n for shards in plans for plan in shards), default=0)
 
     def memories(self) -> Iterator[AnyFeedback | Sparse]:
-        """What this rank holds back, shard by shard. Local."""
+        """Yield this rank's objects that hold a residual, shard by shard. Local."""
         for shard in self.mine:
             if shard is not None:
                 yield from (part for part in (shard.feedback, shard.sparse) if part is not None)
 
     def state(self) -> dict[str, Placed]:
-        """Residuals (with what owners have pending) and moments of this rank's shards. Local.
+        """Return the residuals and moments of this rank's shards for a checkpoint. Local.
 
-        At the same parties and shards they come back bit by bit. Otherwise each new party takes the
-        sum of the old ones that come to it (`state.Pieces`), with what owners had pending added to
-        the residuals: the sum of all that waits is conserved, to rounding. Of second moments it
-        takes the mean over all, which `SecondMoment` is made for.
+        The residuals include those of the "owner" collective. With the same groups and shards they
+        are restored bit for bit. Otherwise each new group takes the sum of the old groups that map
+        to it (`state.Pieces`), with the owners' residuals added, so the total is conserved up to
+        rounding. Second moments are averaged over all groups, which `AdamSecondMoment` is designed
+        for.
         """
         residuals: list[torch.Tensor] = []
         velocities: list[torch.Tensor] = []
         squares: list[torch.Tensor] = []
         pending: list[torch.Tensor] = []
-        moving: list[Span] = []
-        spare: list[Span] = []
+        spans: list[Span] = []
+        owner_spans: list[Span] = []
         for shard in self.mine:
             if shard is None or shard.feedback is None:
                 continue
             residual, velocity = shard.feedback.stored()
-            moving.append(Span.whole(shard.plan.start, shard.plan.stop))
+            spans.append(Span.whole(shard.plan.start, shard.plan.stop))
             residuals.append(residual)
             velocities.append(velocity)
             if shard.feedback.second:
@@ -360,51 +352,56 @@ class Shards:
             if shard.sparse is not None:
                 values, where = shard.sparse.pending(shard.plan.start)
                 pending.append(torch.from_numpy(values).to(residual.device))
-                spare.extend(where)
-        party, parties = self._parties.mine, self._parties.count
-        pieces = Pieces(party, parties, (*moving, *spare), len(spare))
+                owner_spans.extend(where)
+        group, groups = self._parties.mine, self._parties.count
+        pieces = Pieces(group, groups, (*spans, *owner_spans), len(owner_spans))
         parts = [*residuals, *pending]
         joined = torch.cat(parts) if parts else torch.empty(0, device="cpu")
         placed = {"residual": Placed(joined, "pieces", "sum", pieces)}
+        pieces = Pieces(group, groups, tuple(spans))
         if any(len(velocity) for velocity in velocities):
-            pieces = Pieces(party, parties, tuple(moving))
             placed["velocity"] = Placed(torch.cat(velocities), "pieces", "sum", pieces)
         if self._scaling:
-            pieces = Pieces(party, parties, tuple(moving))
             joined = torch.cat(squares) if squares else torch.empty(0, device="cpu")
             placed["squares"] = Placed(joined, "pieces", "mean", pieces)
             placed["updates"] = Placed(torch.from_numpy(self._updates))
         return placed
 
     def load_state(self, state: State, *, watched: bool) -> None:
-        """Copy a state's values into the live memory; `watched` as in `Feedback.load`. Local."""
+        """Copy checkpointed residuals and moments into the live buffers. Local.
+
+        `norm_tracked` is True if the last step before the checkpoint measured the residual norm.
+        """
         residual = state.tensors["residual"].tensor
         velocity = state.tensors["velocity"].tensor if "velocity" in state.tensors else None
-        mine = [shard for shard in self.mine if shard is not None]
+        local = [shard for shard in self.mine if shard is not None]
         if self._scaling:
             self._updates[:] = state.tensors["updates"].tensor.numpy()
-            squares = state.tensors["squares"].tensor.split([shard.plan.n for shard in mine])
-            for shard, squares_N in zip(mine, squares, strict=True):
+            squares = state.tensors["squares"].tensor.split([shard.plan.n for shard in local])
+            for shard, squares_N in zip(local, squares, strict=True):
                 assert shard.feedback is not None
                 assert shard.feedback.second
                 shard.feedback.second.squares_N.copy_(squares_N)
         at = moved = 0
-        for shard in mine:
+        for shard in local:
             feedback = shard.feedback
             assert feedback is not None
-            own_residual, own_velocity = feedback.stored()
-            end, moving = at + len(own_residual), moved + len(own_velocity)
+            live_residual, live_velocity = feedback.stored()
+            end, moving = at + len(live_residual), moved + len(live_velocity)
             moment = None if velocity is None else velocity[moved:moving]
             feedback.load(residual[at:end], moment, watched=watched)
             at, moved = end, moving
-        for shard in mine:
+        for shard in local:
             if shard.sparse is not None:
                 values, _ = shard.sparse.pending(shard.plan.start)
                 values[:] = residual[at : at + len(values)].cpu().numpy()
                 at += len(values)
 
     def held_back(self) -> Iterator[tuple[slice, torch.Tensor]]:
-        """Collective over the party. Its residuals, in live memory, and where they belong."""
+        """Yield each shard's slice of the flat vector and its live residual. Collective.
+
+        It covers all shards of this rank's group, and is collective over that group only.
+        """
         self.memory.fence()
         for shard in (shard for shards in self.by_bucket for shard in shards if shard.plan.count):
             plan = shard.plan
@@ -415,17 +412,17 @@ class Shards:
                 yield slice(plan.start, plan.stop), shard.feedback.residual_N
 
     def count_update(self, unreached: Sequence[int]) -> None:
-        """All parameters were updated but these. Local."""
+        """Count one optimizer update for every parameter except the unused ones. Local."""
         self._updates += 1.0
         self._updates[list(unreached)] -= 1.0
 
     @property
     def clip(self) -> bool:
-        """Whether an exchange waits for `clip_factor`, and so for the whole gradient."""
+        """True if the gradient is clipped before selection, which needs the entire gradient."""
         return self._clip_norm is not None
 
     def clip_factor(self) -> float:
-        """Collective over the party. What its fresh gradient is multiplied with in this step."""
+        """Return the factor that clips this group's gradient. Collective over the group."""
         if self._clip_norm is None:
             return 1.0
         norm = self._fresh_norm() if self._on_host else self._flat.grad_norm()
@@ -433,65 +430,65 @@ class Shards:
         return limit / norm if norm > limit else 1.0
 
     def _fresh_norm(self) -> float:
-        """Collective over the party. Of the sum of its ranks' gradients."""
+        """Return the norm of the sum of the group's gradients. Collective over the group."""
         self.memory.fence()
-        place = self._parties.place
-        if place is not None:
+        shard_id = self._parties.place
+        if shard_id is not None:
             for bucket, shard in enumerate(self.mine):
                 if shard is not None and isinstance(shard.feedback, Feedback):
-                    self._boards[place][bucket, _FRESH_SQ] = shard.feedback.fresh_sq()
+                    self._boards[shard_id][bucket, _FRESH_SQ] = shard.feedback.fresh_sq()
         self.memory.fence()
-        return math.sqrt(sum(float(board[:, _FRESH_SQ].sum()) for board in self._boards))
+        return math.sqrt(sum(float(report[:, _FRESH_SQ].sum()) for report in self._boards))
 
     def post(self, bucket: int, outcome: Agreed, xi: Sequence[float]) -> None:
-        """Tell the party's ranks how this rank's shard of `bucket` went. Local.
+        """Write the outcome of this rank's shard of `bucket` to shared memory. Local.
 
         Args:
-            bucket: Its number.
-            outcome: What its messages said.
-            xi: Squares of the numerator and the denominator.
+            bucket: The bucket index.
+            outcome: The combined headers of the shard's messages.
+            xi: The squares of xi's numerator and denominator.
         """
-        place = self._parties.place
-        assert place is not None
+        shard_id = self._parties.place
+        assert shard_id is not None
         row = (outcome.finite, outcome.residual_sq, outcome.wanted, *xi)
-        self._boards[place][bucket, :_FRESH_SQ] = row
+        self._boards[shard_id][bucket, :_FRESH_SQ] = row
 
     def board(self) -> ShardReport:
-        """All that was posted; after a fence equal on a party's ranks. Local."""
-        posted = np.array(self._boards)
-        finite, residual_sq, _, error_sq, fresh_sq, _ = posted.sum(axis=(0, 1))
+        """Combine the outcomes of all shards; after a fence, identical within a group. Local."""
+        rows = np.array(self._boards)
+        finite, residual_sq, _, error_sq, fresh_sq, _ = rows.sum(axis=(0, 1))
         return ShardReport(
-            bool(finite == posted.shape[0] * posted.shape[1]),
+            bool(finite == rows.shape[0] * rows.shape[1]),
             float(residual_sq),
-            posted[:, :, 2].T,
+            rows[:, :, 2].T,
             math.sqrt(error_sq / fresh_sq) if fresh_sq else math.nan,
         )
 
-    def tally(self, whole: Sequence[bool], board: ShardReport) -> dict[str, float]:
-        """What the record tells of a step. Local.
+    def tally(self, is_dense: Sequence[bool], report: ShardReport) -> dict[str, float]:
+        """Return the step's density, bytes, residual norm and xi for metrics.jsonl. Local.
 
         Args:
-            whole: Which buckets were summed whole.
-            board: What was posted.
+            is_dense: For each bucket, True if it was all-reduced densely.
+            report: The result of `read_report`.
         """
         entries, nbytes = 0, 0.0
         size, coding, kind = self._parties.count, self._coding, KINDS[self.kind]
-        for shards, all_of_it in zip(self.by_bucket, whole, strict=True):
+        for shards, dense in zip(self.by_bucket, is_dense, strict=True):
             for shard in shards:
-                entries += shard.plan.n if all_of_it else shard.count
-                if all_of_it:
-                    nbytes += 8 * shard.plan.n * (size - 1) / size  # of a ring, in float32
+                entries += shard.plan.n if dense else shard.count
+                if dense:
+                    nbytes += 8 * shard.plan.n * (size - 1) / size  # ring all-reduce of float32
                 else:
                     nbytes += kind.sent_bytes(size, coding, shard.count)
-        told = {"density": entries / self._flat.n_params, "bytes_formula": nbytes}
-        if not math.isnan(board.residual_sq):
-            told["residual_norm"] = math.sqrt(board.residual_sq)
-        if not math.isnan(board.xi):
-            told["xi"] = board.xi
-        return told
+        metrics = {"density": entries / self._flat.n_params, "bytes_formula": nbytes}
+        if not math.isnan(report.residual_sq):
+            metrics["residual_norm"] = math.sqrt(report.residual_sq)
+        if not math.isnan(report.xi):
+            metrics["xi"] = report.xi
+        return metrics
 
     def describe(self) -> str:
-        """What is done here, for people. Local."""
+        """Return a one-line description of the collective and wire format for the log. Local."""
         config, by_node = self._config, self._config.hierarchy and self._on_host
         if self._parties.count == 1:
             shared = "in shared memory" if config.dense_backend != "horovod" else "whole"
@@ -503,49 +500,52 @@ class Shards:
         )
 
     def close(self) -> None:
-        """Collective over the party. Frees the shared memory."""
+        """Move the gradients out of shared memory and free it. Collective over the group."""
         if self._on_host:
             self._flat.place_gradients(torch.zeros_like(self._flat.params_P))
         self.by_bucket, self.mine, self._gradients, self._boards = [], [], [], []
         self.memory.close()
 
-    def _make(self, plan: ShardPlan, place: int) -> Shard:
-        parties, where = self._parties, slice(plan.start, plan.stop)
-        mine = place == parties.place
-        inbox = self.memory.slices[place][plan.inbox]
+    def _make(self, plan: ShardPlan, shard_id: int) -> Shard:
+        groups, where = self._parties, slice(plan.start, plan.stop)
+        is_local = shard_id == groups.place
+        inbox = self.memory.slices[shard_id][plan.inbox]
         if not plan.count:
             sum_N = inbox.view(np.float32)
         elif self._on_host:
-            sum_N = self._gradients[place][where]
+            sum_N = self._gradients[shard_id][where]
         else:
             sum_N = np.zeros(plan.n, np.float32)
-        shard = Shard(plan, place, sum_N, None)
+        shard = Shard(plan, shard_id, sum_N, None)
         if plan.count:
-            me = parties.across.rank if mine else None
-            kind = KINDS[self.kind]
-            shard.sparse = kind(plan.n, parties.count, self._coding, inbox, me)
-        if mine:
-            shard.feedback = self._feedback(plan, place, sum_N)
+            rank = groups.across.rank if is_local else None
+            shard.sparse = KINDS[self.kind](plan.n, groups.count, self._coding, inbox, rank)
+        if is_local:
+            shard.feedback = self._feedback(plan, shard_id, sum_N)
         return shard
 
-    def _feedback(self, plan: ShardPlan, place: int, sum_N: np.ndarray) -> AnyFeedback:
-        flat, where, waits = self._flat, slice(plan.start, plan.stop), plan.count > 0
+    def _feedback(self, plan: ShardPlan, shard_id: int, sum_N: np.ndarray) -> AnyFeedback:
+        flat, where, has_residual = self._flat, slice(plan.start, plan.stop), plan.count > 0
         params_N, grads = flat.params_P[where], self._gradients
-        second = self._second_moment(plan)
+        second_moment = self._second_moment(plan)
         if not self._on_host:
             grad_N = flat.grads_P[where]
-            return DeviceFeedback(self._rule, grad_N, params_N, sum_N, second, waits=waits)
+            return DeviceFeedback(
+                self._rule, grad_N, params_N, sum_N, second_moment, waits=has_residual
+            )
         summed = self._config.dense_backend == "horovod"  # then every rank holds the node's sum
-        others = [] if summed else [g[where] for rank, g in enumerate(grads) if rank != place]
-        all_N = None if waits else sum_N
+        others = [] if summed else [g[where] for rank, g in enumerate(grads) if rank != shard_id]
+        dense_N = None if has_residual else sum_N
         residual_N = None
         if plan.residual.stop > plan.residual.start:
-            residual_N = self.memory.slices[place][plan.residual].view(np.float32)
-        own_N = grads[place][where]
-        return Feedback(self._rule, own_N, others, params_N.numpy(), all_N, second, residual_N)
+            residual_N = self.memory.slices[shard_id][plan.residual].view(np.float32)
+        local_N = grads[shard_id][where]
+        return Feedback(
+            self._rule, local_N, others, params_N.numpy(), dense_N, second_moment, residual_N
+        )
 
     def _second_moment(self, plan: ShardPlan) -> SecondMoment | None:
-        """Of a shard of this rank, with AdamW."""
+        """Create AdamW's second moment for one of this rank's shards; None without AdamW."""
         if self._scaling is None:
             return None
         starts, stops = np.array([(where.start, where.stop) for where in self._flat.slices]).T

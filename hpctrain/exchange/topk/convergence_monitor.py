@@ -1,13 +1,13 @@
-"""Measures the assumption under which top-k exchange converges, at run time.
+"""Measures xi, the constant in the convergence assumption of top-k SGD, during training.
 
     xi = || TopK(sum_m acc_m) - update || / || sum_m lr d_m ||
 
-with acc_m the accumulated vector of party m, d_m its fresh direction, and update what the exchange
-applied: sum_m TopK(acc_m) for `gather`. Alistarh et al. 2018 (arXiv 1809.10505, assumption 1) ask
-for a small constant xi at every step; sums in place of means leave it as it is. The norms are over
-all parameters that are not summed whole, TopK is taken per shard, as the exchange does it.
+acc_m is the accumulator of compression group m, d_m its update direction in this step, and update
+what the exchange applied: sum_m TopK(acc_m) for `gather`. Alistarh et al. 2018 (arXiv 1809.10505,
+assumption 1) require a small constant xi at every step; using sums instead of means does not change
+it. The norms cover all sparsified parameters, and TopK is taken per shard, as in the exchange.
 
-Cost: two dense all-reduces and three vectors, on the steps that measure.
+Cost: two dense all-reduces and three vectors in each step that measures.
 """
 
 from __future__ import annotations
@@ -30,26 +30,25 @@ def measured(
     feedback: AnyFeedback,
     selector: Selector,
     comm: Communicator,
-    *,
     step: int,
     bucket: int,
 ) -> Generator[Handle, None, tuple[Agreed, float, float]]:
-    """Collective over the parties. Run a sparse exchange, and measure around it.
+    """Run one shard's sparse exchange, and compare it with the exact global top-k. Collective.
 
     Args:
-        exchange: What the shard is about to do.
-        shard: The shard.
-        feedback: This rank's, of that shard.
-        selector: Of vectors of this length.
-        comm: The parties, for sums.
-        step: Number of the step.
-        bucket: Number of the bucket.
+        exchange: The shard's sparse exchange, not yet started.
+        shard: The gradient shard.
+        feedback: This rank's error feedback for the shard.
+        selector: A top-k selector for vectors of the shard's length.
+        comm: One rank per compression group, for the dense all-reduces.
+        step: The step number.
+        bucket: The bucket index.
 
     Returns:
-        What the exchange returned, and the squares of xi's numerator and denominator in this shard.
+        The exchange's result, and the squares of xi's numerator and denominator for this shard.
     """
     assert shard.sparse is not None
-    # Whether this party's numbers are finite must not decide: all take part in the reductions.
+    # Every group joins these all-reduces, even if its own accumulator is not finite.
     yield from feedback.ask_total()
     total = feedback.total()[0].copy()
     fresh = total - torch.as_tensor(feedback.residual_N).cpu().numpy()

@@ -1,15 +1,15 @@
-"""Chooses per bucket between the sparse exchange and the dense sum, by what they take.
+"""Chooses per bucket between the sparse collective and a dense all-reduce by timing both.
 
-    measure: each form in turn, buckets one after another, `_PROBES` steps (two are enough where
-             they differ by a factor of 2); the slowest rank counts, and the lower median
-    choose:  the faster form; the one in use must be slower by `hysteresis` to be given up
-    retry:   when the steps since have taken so long that one step of each form is at most
-             `retry_share` of that time; twice before a form is given up
+    measure: each mode for `_TRIAL_STEPS` steps, with the buckets run sequentially (two steps if
+             the modes differ by a factor of 2); the slowest rank's lower median counts
+    choose:  the faster mode; the current one is only dropped if it is slower by `hysteresis`
+    retry:   once one step in each mode is at most `retry_share` of the time since the last trial;
+             a second trial must confirm a switch
 
-A rank that comes late lengthens the exchange of all, so one step alone changes nothing.
+One late rank slows down everyone's exchange, so a single step never changes the choice.
 
-Both forms keep the same residuals, so a switch loses nothing: a dense step sends what had waited.
-Choices follow from seconds and are not repeatable; `density` in metrics.jsonl records them.
+Both modes share the residuals, so switching loses nothing: a dense step sends the residual too. The
+choices depend on timing and are not reproducible; `density` in metrics.jsonl records them.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ _SPARSE, _WHOLE = 0, 1
 
 
 class Switch:
-    """The choice per bucket. Local to make; equal on all ranks.
+    """Switches each bucket to a dense all-reduce when that is measured to be faster than top-k.
+
+    The choices are identical on all ranks. Construction is local.
 
     Args:
-        hysteresis: The form in use is given up only for one so many times faster.
-        retry_share: Most of the steps' time that retries may take.
+        hysteresis: Switch only if the other mode is faster by this factor.
+        retry_share: Maximum fraction of the training time spent on repeated trials.
         n_buckets: Number of buckets.
         comm: All ranks.
     """
@@ -43,13 +45,13 @@ class Switch:
     ) -> None:
         self._hysteresis, self._retry_share, self._comm = hysteresis, retry_share, comm
         self.whole = [False] * n_buckets
-        """Which buckets are summed whole at the next step."""
+        """For each bucket, True if it is all-reduced densely in the next step."""
         self.measures = False
-        """Whether the next step's buckets go one after another, to be timed."""
+        """True if the next step's buckets run sequentially, so that each can be timed."""
         self.retry_s = 0.0
-        """Time of the steps that tried a form not in use, after the first choice."""
+        """Seconds spent, after the first choice, in steps that tried the other mode."""
         self.total_s = 0.0
-        """Time of all steps so far."""
+        """Total duration of all steps so far, in seconds."""
         self._kept = list(self.whole)
         self._chosen = False
         self._trial = _SPARSE
@@ -57,12 +59,14 @@ class Switch:
         self._wait = _SETTLING_STEPS
 
     def learn(self, step_s: float, exchange_s: Sequence[float], apply_s: Sequence[float]) -> None:
-        """Collective on the steps that measure, else local. Learn from the step that ended.
+        """Record a step's timings, and start, continue or conclude a trial of both modes.
+
+        Collective in a timed step, otherwise local.
 
         Args:
-            step_s: Its duration.
-            exchange_s: Seconds of each bucket, where it was measured.
-            apply_s: Seconds of each bucket's application.
+            step_s: Duration of the step.
+            exchange_s: Communication seconds of each bucket, if the step was timed.
+            apply_s: Seconds spent on applying each bucket.
         """
         self.total_s += step_s
         if not self.measures:
@@ -84,11 +88,11 @@ class Switch:
                 self._choose()
 
     def counters(self) -> dict[str, Counter]:
-        """What a checkpoint keeps: the choice. Local."""
-        return {"whole": "".join("1" if whole else "0" for whole in self._kept)}
+        """Return each bucket's sparse or dense choice for a checkpoint. Local."""
+        return {"whole": "".join("1" if dense else "0" for dense in self._kept)}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Take a stored choice, if it is of as many buckets. Local."""
+        """Restore the choices from a checkpoint, if it has as many buckets. Local."""
         stored = str(counters.get("whole", ""))
         if len(stored) == len(self._kept):
             self._kept = [mark == "1" for mark in stored]
@@ -100,28 +104,28 @@ class Switch:
             return True
         if len(self._found[_WHOLE]) < 2:
             return False
-        sparse_s, whole_s = (seconds.sum() for seconds in self._seconds())
-        return bool(max(sparse_s, whole_s) > _CLEAR * min(sparse_s, whole_s))
+        sparse_s, dense_s = (seconds.sum() for seconds in self._seconds())
+        return bool(max(sparse_s, dense_s) > _CLEAR * min(sparse_s, dense_s))
 
     def _seconds(self) -> list[np.ndarray]:
-        """Of each form, by bucket."""
-        return [np.quantile(found, 0.5, axis=0, method="lower") for found in self._found]
+        """Return the lower median seconds per bucket of the sparse and of the dense mode."""
+        return [np.quantile(timings, 0.5, axis=0, method="lower") for timings in self._found]
 
-    def _try(self, form: int) -> None:
-        self._trial, self.measures = form, True
-        self.whole = [form == _WHOLE] * len(self.whole)
+    def _try(self, mode: int) -> None:
+        self._trial, self.measures = mode, True
+        self.whole = [mode == _WHOLE] * len(self.whole)
 
     def _choose(self) -> None:
-        sparse, whole = self._seconds()
+        sparse, dense = self._seconds()
         hysteresis = self._hysteresis if self._chosen else 1.0
         favour = np.where(self._kept, hysteresis, 1 / hysteresis)
-        faster = (whole < favour * sparse).tolist()
+        faster = (dense < favour * sparse).tolist()
         rounds = len(self._found[_WHOLE]) if self._chosen else 1
         if self._chosen and rounds == 1 and faster != self._kept:
             self._try(_SPARSE)
             return
         self._kept, self.whole = faster, list(faster)
         self._chosen, self.measures = True, False
-        # A round costs at most a step of either form; compute time makes its share smaller.
-        trial_s = rounds * float(sparse.sum() + whole.sum())
-        self._wait = math.ceil(trial_s / float(np.minimum(sparse, whole).sum()) / self._retry_share)
+        # A round costs at most one step in each mode; compute time only lowers its share.
+        trial_s = rounds * float(sparse.sum() + dense.sum())
+        self._wait = math.ceil(trial_s / float(np.minimum(sparse, dense).sum()) / self._retry_share)

@@ -1,26 +1,26 @@
-"""How many entries to keep: the count with the most descent per unit of cost.
+"""Cost models for density tuning: find the top-k count with the most descent per unit of cost.
 
     T* = argmax over T of descent(T) / cost(P(T))
 
 descent(T) is the guaranteed decrease of an L-smooth function by a step along the compressed
-gradient, in units of ||g||^2 / (2L); I_T are the T largest |g_j|; P(T) is the payload in bits:
+gradient, in units of ||g||^2 / (2L). I_T are the T largest |g_j|, and P(T) is the payload in bits:
 
     top         g_j for j in I_T              ||g_I||^2 / ||g||^2              T (index + value)
     sign        mean|g_I| sign(g_j), I_T      ||g_I||_1^2 / (T ||g||^2)        value + T (index + 1)
-    stochastic  g_j / p_j with chance p_j     ||g||^2 / sum_j (g_j^2 / p_j)    T (index + value)
+    stochastic  g_j / p_j with prob. p_j      ||g||^2 / sum_j (g_j^2 / p_j)    T (index + value)
 
-with p_j = min(1, lambda |g_j|), sum of p_j = T ("water filling", the best chances of that sum).
-All three depend on the magnitudes alone and keep their value when every entry is repeated, so a
-strided sample of m of the n magnitudes serves in place of all: T of n is T m / n of the sample.
+Here p_j = min(1, lambda |g_j|) with sum of p_j = T ("water filling", the optimal probabilities).
+All three depend only on the magnitudes and do not change when every element is repeated. So a
+strided sample of m of the n magnitudes is enough: T of n corresponds to T m / n of the sample.
 
 Source: Khirirat, Magnusson, Aytekin, Johansson 2021, "A Flexible Framework for
-Communication-Efficient Machine Learning" (arXiv 2003.06377): the three compressors, bit and packet
-costs. Differences: magnitudes may be a sample; index and value widths are settings; the cost may
-be seconds. Nothing here communicates. Work: one sort of at most 65,536 magnitudes.
+Communication-Efficient Machine Learning" (arXiv 2003.06377), for the three compressors and the bit
+and packet costs. Differences: the magnitudes may be a sample, index and value widths are
+configurable, and the cost may be seconds. Nothing here communicates. The work is one sort of at
+most 65,536 magnitudes.
 
-The rule is greedy: it values what is sent now, as if what is kept back were lost. With error
-feedback it is not lost: on w8a one entry per step did as well per step as any other count
-(docs/figures/density.svg).
+The rule is greedy: it treats unsent elements as lost, although error feedback keeps them. On w8a,
+one element per step converged as fast per step as any other count (docs/figures/density.svg).
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ Compressor = Literal["top", "sign", "stochastic"]
 FloatArray = NDArray[np.float64]
 
 LARGEST_SAMPLE = 1 << 16
-"""Magnitudes looked at; of more, every so-manieth."""
+"""Maximum number of magnitudes that are sorted; a longer input is subsampled with a stride."""
 
 
 class Cost(Protocol):
-    """What a message costs, in any unit."""
+    """A model of a message's cost, in any unit, as a function of its payload."""
 
     def cost(self, payload_bits: FloatArray) -> FloatArray:
-        """The cost of each payload; positive for a payload of at least one bit."""
+        """Return the cost of each payload size; it is positive from one bit on."""
 
 
 @dataclass(frozen=True)
 class BitCost:
-    """c1 * P + c0: bits on the wire, c0 of them in every message."""
+    """Message cost in bits on the wire: c1 * payload + a fixed overhead c0."""
 
     c1: float = 1.0
     c0: float = 0.0
@@ -58,7 +58,7 @@ class BitCost:
 
 @dataclass(frozen=True)
 class PacketCost:
-    """c1 * ceil(P / packet_bits) + c0: a packet costs the same whether full or not."""
+    """Message cost in packets, full or not: c1 * ceil(payload / packet_bits) + c0."""
 
     c1: float
     c0: float
@@ -70,44 +70,44 @@ class PacketCost:
 
 @dataclass(frozen=True)
 class SecondCost:
-    """Seconds of a step: compute_s + rounds * latency_s + P * seconds_per_bit.
+    """Message cost as step time in seconds: compute_s + latency_s + payload * seconds_per_bit.
 
     Args:
-        latency_s: Time of an empty message.
-        seconds_per_bit: Time for a bit of this rank's payload, as often as the exchange sends it.
-        compute_s: Time of the step that communication does not hide.
-        rounds: Messages that wait for each other.
+        latency_s: Seconds for an empty message.
+        seconds_per_bit: Seconds per bit of this rank's payload, including every time it is sent.
+        compute_s: Step time that communication does not overlap.
     """
 
     latency_s: float
     seconds_per_bit: float
     compute_s: float = 0.0
-    rounds: int = 1
 
     def cost(self, payload_bits: FloatArray) -> FloatArray:
-        return self.compute_s + self.rounds * self.latency_s + payload_bits * self.seconds_per_bit
+        return self.compute_s + self.latency_s + payload_bits * self.seconds_per_bit
 
 
 def descent(compressor: Compressor, magnitudes: NDArray[Any], counts: FloatArray) -> FloatArray:
-    """Descent of one step in units of ||g||^2 / (2L), from 0 to 1. Local.
+    """Return the loss decrease guaranteed by a compressed step, relative to dense. Local.
+
+    The unit is ||g||^2 / (2L), so the result is between 0 and 1.
 
     Args:
-        compressor: Which compressor.
+        compressor: The compression scheme.
         magnitudes: (m,) |g_j| in decreasing order, not all zero.
-        counts: (c,) counts T in (0, m]; of a T between whole numbers, the last entry is a part.
+        counts: (c,) numbers T of sent elements in (0, m]; a fractional T sends part of an element.
     """
     g = np.asarray(magnitudes, np.float64) / float(magnitudes[0])
-    whole = np.arange(len(g) + 1.0)
+    grid = np.arange(len(g) + 1.0)
     squares = np.concatenate(([0.0], np.cumsum(g * g)))
     total = float(squares[-1])
     if compressor == "top":
-        kept: FloatArray = np.interp(counts, whole, squares)
-        return kept / total
+        captured: FloatArray = np.interp(counts, grid, squares)
+        return captured / total
     sums = np.concatenate(([0.0], np.cumsum(g)))
     if compressor == "sign":
-        kept = np.interp(counts, whole, sums) ** 2
-        return kept / (counts * total)
-    # The first s chances are 1 as soon as (T - s) g_{s+1} > R_s, the sum of all after the first s.
+        captured = np.interp(counts, grid, sums) ** 2
+        return captured / (counts * total)
+    # The first s probabilities are 1 once (T - s) g_{s+1} > R_s, the sum of all later magnitudes.
     g = g[: np.count_nonzero(g)]
     rest = np.cumsum(g[::-1])[::-1]
     turns = np.maximum.accumulate(np.arange(len(g)) + rest / g)
@@ -123,18 +123,17 @@ def payload_bits(
     compressor: Compressor,
     counts: FloatArray,
     n: int,
-    *,
     index_bits: int | None = None,
     value_bits: int = 32,
 ) -> FloatArray:
-    """Bits of a message with `counts` of n entries (on average, if stochastic). Local.
+    """Return the payload in bits for `counts` of n elements (the mean, if stochastic). Local.
 
     Args:
-        compressor: Which compressor.
-        counts: (c,) numbers of kept entries.
-        n: Length of the vector, which sets index_bits to ceil(log2 n) where none is given.
-        index_bits: Bits of an index.
-        value_bits: Bits of a value.
+        compressor: The compression scheme.
+        counts: (c,) numbers of sent elements.
+        n: Length of the vector.
+        index_bits: Bits per index; ceil(log2 n) by default.
+        value_bits: Bits per value.
     """
     index = max(n - 1, 0).bit_length() if index_bits is None else index_bits
     if compressor == "sign":
@@ -149,25 +148,27 @@ def best_count(
     cost: Cost,
     lowest: int = 1,
     highest: int | None = None,
-    *,
     index_bits: int | None = None,
     value_bits: int = 32,
 ) -> int:
-    """The number of entries with the most descent per cost; of equally good ones the least. Local.
+    """Return the number of elements to send with the most descent per cost. Local.
+
+    Ties go to the smallest number.
 
     Args:
-        magnitudes: |g_j| in any order: all n of them, or a sample spread evenly over them. Exact
-            for all of up to 65,536; otherwise an estimate, poor below some ten times n / m.
+        magnitudes: |g_j| in any order: all n, or an evenly spaced sample of m. The result is exact
+            for a full vector of up to 65,536; otherwise it is an estimate, poor below about 10 n /
+            m.
         n: Length of the vector.
-        compressor: Which compressor.
-        cost: What a message costs.
-        lowest: Least answer (n, where n is smaller).
-        highest: Largest answer; n by default.
-        index_bits: As in `payload_bits`.
-        value_bits: As in `payload_bits`.
+        compressor: The compression scheme.
+        cost: The cost model of a message.
+        lowest: Minimum result (n, if n is smaller).
+        highest: Maximum result; n by default.
+        index_bits: Bits per index; ceil(log2 n) by default.
+        value_bits: Bits per value.
 
     Returns:
-        The count; `lowest` if all magnitudes are zero, or one is not finite (a refused step).
+        The count; `lowest` if all magnitudes are zero, or one is not finite (a skipped step).
     """
     highest = n if highest is None else min(highest, n)
     lowest = min(lowest, highest)
@@ -176,23 +177,23 @@ def best_count(
     if lowest == highest or not len(ordered) or not 0.0 < ordered[0] < np.inf:
         return lowest
 
-    def best_of(counts: FloatArray) -> int:
+    def argmax_gain(counts: FloatArray) -> int:
         gain = descent(compressor, ordered, counts * (len(ordered) / n))
-        bits = payload_bits(compressor, counts, n, index_bits=index_bits, value_bits=value_bits)
+        bits = payload_bits(compressor, counts, n, index_bits, value_bits)
         return int(np.argmax(gain / cost.cost(bits)))
 
     counts = _candidates(lowest, highest)
-    best = best_of(counts)
+    best = argmax_gain(counts)
     if highest - lowest < LARGEST_SAMPLE:
         return int(counts[best])
     first, last = counts[max(best - 1, 0)], counts[min(best + 1, len(counts) - 1)]
     step = max(1.0, (last - first) // LARGEST_SAMPLE)
     counts = np.arange(first, last + 1.0, step)
-    return int(counts[best_of(counts)])
+    return int(counts[argmax_gain(counts)])
 
 
 def _candidates(lowest: int, highest: int) -> FloatArray:
-    """All counts if few; otherwise the first 1,024, then steps of 0.5 %."""
+    """Return the counts to try: all if few, else the first 1,024 and then steps of 0.5 %."""
     if highest - lowest < LARGEST_SAMPLE:
         return np.arange(lowest, highest + 1.0)
     first = np.arange(lowest, lowest + 1024.0)

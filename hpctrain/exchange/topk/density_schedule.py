@@ -1,12 +1,13 @@
-"""The density over a run: an exponential warm-up, and tuning by descent per cost.
+"""The top-k density over a run: an exponential warm-up, and tuning for descent per cost.
 
-    warm-up:  1/4, 1/16, 1/64, ... in equally long stages while above the target; then the target;
-              a stage that would not send less than the dense exchange runs dense
-    tuned:    T of a bucket = argmax descent(T) / cost(T), between two densities
+    warm-up:  1/4, 1/16, 1/64, ... in stages of equal length while above the target, then the
+              target; a stage that would not send less than a dense all-reduce runs dense
+    tuning:   a bucket's k is argmax descent(k) / cost(k), between a minimum and a maximum density
 
-Source: Lin et al. 2018, "Deep Gradient Compression" (arXiv 1712.01887), section 3.3 (warm-up; there
-a stage is an epoch and no stage is dense); Khirirat et al. 2021 (arXiv 2003.06377) for the tuning.
-Local: nothing here communicates; ranks tune on their own gradients and may differ in T.
+Source: Lin et al. 2018, "Deep Gradient Compression" (arXiv 1712.01887), section 3.3, for the
+warm-up (there a stage is an epoch, and no stage is dense); Khirirat et al. 2021 (arXiv 2003.06377)
+for the tuning. Nothing here communicates: each rank tunes on its own gradient and may propose
+another k.
 """
 
 from __future__ import annotations
@@ -18,25 +19,21 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from hpctrain.exchange.config import FIRST_STAGE
-from hpctrain.exchange.topk.density_cost import (
-    Compressor,
-    Cost,
-    best_count,
-)
+from hpctrain.exchange.constraints import FIRST_STAGE
+from hpctrain.exchange.topk.density_cost import Compressor, Cost, best_count
 
 
 @dataclass(frozen=True)
 class TunedDensity:
-    """Proposes this rank's count for a bucket. Local, pure.
+    """Proposes a bucket's k from this rank's gradient magnitudes. Local and stateless.
 
     Args:
-        cost: From `Tuned.cost_of`.
-        lowest: Least density.
-        highest: Largest density.
-        compressor: What is sent.
-        index_bits: Bits of an index on the wire; ceil(log2 n) by default.
-        value_bits: Bits of a value on the wire.
+        cost: The cost model, from `Tuned.build_cost_model`.
+        lowest: Minimum density.
+        highest: Maximum density.
+        compressor: The compression scheme of the sent values.
+        index_bits: Bits per index on the wire; ceil(log2 n) by default.
+        value_bits: Bits per value on the wire.
     """
 
     cost: Cost
@@ -47,61 +44,45 @@ class TunedDensity:
     value_bits: int = 32
 
     def propose(self, sample_magnitudes: NDArray[Any], n: int) -> int:
-        """How many of n entries to keep: `best_count` between the two densities, rounded up.
+        """Return the k with the most descent per cost, within the density limits rounded up.
 
         Args:
-            sample_magnitudes: All n magnitudes, or an evenly spread sample of them.
-            n: Entries of the bucket.
+            sample_magnitudes: All n magnitudes, or an evenly spaced sample of them.
+            n: Number of elements in the bucket.
         """
-        return best_count(
-            sample_magnitudes,
-            n,
-            self.compressor,
-            self.cost,
-            math.ceil(self.lowest * n),
-            math.ceil(self.highest * n),
-            index_bits=self.index_bits,
-            value_bits=self.value_bits,
-        )
+        low, high = math.ceil(self.lowest * n), math.ceil(self.highest * n)
+        bits = self.index_bits, self.value_bits
+        return best_count(sample_magnitudes, n, self.compressor, self.cost, low, high, *bits)
 
 
 @dataclass(frozen=True)
 class Warmup:
-    """The density at each step. Local, pure.
+    """The warm-up schedule that lowers the top-k density in stages. Local and stateless.
 
     Args:
-        target: Density after warm-up.
-        steps: Length of warm-up; 0 for none.
-        volume: What the sparse exchange sends at a density, over what the dense one sends: P d for
-            a gather over P ranks, 3/2 d for exclusive, 2 d for owner (pairs of 8 bytes, float32).
-
-    Raises:
-        ValueError: there is a warm-up but no stage above the target.
+        target: The density after warm-up. With a warm-up it must be below that of the first stage,
+            which the configuration checks.
+        steps: Length of the warm-up in steps; 0 for none.
+        volume: Returns the sparse collective's bytes at a density d relative to a dense
+            all-reduce: P d for gather over P ranks, 3/2 d for exclusive, 2 d for owner (with
+            8-byte pairs against float32).
     """
 
     target: float
     steps: int
     volume: Callable[[float], float]
 
-    def __post_init__(self) -> None:
-        if self.steps and not self.stages:
-            raise ValueError(
-                f"warmup_steps = {self.steps} has no effect: the first stage has density "
-                f"{FIRST_STAGE:g}, no more than density = {self.target:g}; set warmup_steps = 0"
-            )
-
     @property
     def stages(self) -> list[float]:
-        """Densities of the stages, in their order; 1 for a stage that runs dense."""
-        found = []
-        density = FIRST_STAGE
+        """The density of each warm-up stage, in order; 1 for a stage that runs dense."""
+        densities, density = [], FIRST_STAGE
         while self.steps and density > self.target:
-            found.append(density if self.volume(density) < 1.0 else 1.0)
+            densities.append(density if self.volume(density) < 1.0 else 1.0)
             density *= FIRST_STAGE
-        return found
+        return densities
 
     def density_at(self, step: int) -> float:
-        """The density of a step, counted from 0."""
+        """Return the top-k density at a step, counted from 0."""
         if step >= self.steps:
             return self.target
         return self.stages[step * len(self.stages) // self.steps]

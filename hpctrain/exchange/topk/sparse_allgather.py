@@ -1,12 +1,12 @@
-"""How picked entries travel: what all ways have in common, and the plainest of them.
+"""The base class of the sparse collectives for top-k, and the simplest one, an all-gather.
 
-`Gather`: every party sends its top k to all others, once.
+In `SparseAllgather`, every compression group (a node or a rank) sends its top k to all others:
 
-    sent_m = the k entries of acc_m of largest magnitude
-    update = sum over parties m of sent_m, in party order
+    sent_m = the k elements of acc_m of largest magnitude
+    update = sum over groups m of sent_m, in group order
 
-Up to M k entries change. Bytes sent per party and step: k (M - 1) entries and M - 1 headers, the
-least of all for two parties. Memory: M slots.
+Up to M k elements change. Each group sends k (M - 1) elements and M - 1 headers per step, which for
+two groups is the least of all collectives. Memory: M message slots.
 
 Source: Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1, TopK SGD), with error feedback.
 """
@@ -28,25 +28,27 @@ from hpctrain.transport.communicator import Communicator, Handle
 
 @dataclass(frozen=True)
 class Agreed:
-    """What the messages of one bucket said, equal on all parties."""
+    """The message headers of all groups for one shard, combined; identical on all groups."""
 
     finite: bool = True
     residual_sq: float = 0.0
-    """Sum over parties of the squares of their residuals."""
+    """Sum over groups of their residuals' squared norms."""
     wanted: float = 0.0
-    """Mean over parties of the number of entries they would like to send; 0: they did not say."""
+    """Mean over groups of the k that they propose for the next step; 0 without tuning."""
 
 
 class Sparse(ABC):
-    """The sparse exchange of one shard.
+    """Base class of the collectives that sum the top-k elements of one shard across groups.
+
+    A group is a node or a rank that selects its own elements; one rank of each takes part.
 
     Args:
-        n: Entries of the shard.
-        size: Number of parties.
-        coding: How entries travel.
-        inbox: uint8, `inbox_bytes(...)` of the largest k that `set_count` will be given; in memory
-            that all ranks of the party see.
-        me: This party's number among those that exchange; None for a rank that only reads.
+        n: Number of elements in the shard.
+        size: Number of groups.
+        coding: The wire format of indices and values.
+        inbox: uint8 receive buffer in the group's shared memory, of `inbox_bytes(...)` for the
+            largest k that `set_count` will get.
+        me: This group's index; None on a rank that only reads the results.
     """
 
     def __init__(
@@ -56,22 +58,22 @@ class Sparse(ABC):
         self._divide()
         self.set_count(0)
 
-    def _divide(self) -> None:  # noqa: B027 - one of them has no parts
-        """Cut the shard into parts, where the method has some. Local."""
+    def _divide(self) -> None:  # noqa: B027 - optional
+        """Split the shard into one partition per group, if the collective needs that. Local."""
 
     @staticmethod
     @abstractmethod
     def inbox_bytes(n: int, size: int, coding: Coding, k: int) -> int:
-        """Bytes of the inbox for up to `k` entries per party."""
+        """Return the size of the receive buffer for up to `k` elements per group."""
 
     @staticmethod
     @abstractmethod
     def sent_bytes(size: int, coding: Coding, k: int) -> float:
-        """Bytes a party sends per step by formula, without headers and spare room."""
+        """Return the bytes that a group sends per step, without headers and unused capacity."""
 
     @abstractmethod
     def set_count(self, k: int) -> None:
-        """Send k entries from now on. Equal on all parties."""
+        """Set k, the number of elements sent per step; it must be the same in all groups."""
 
     @abstractmethod
     def exchange(
@@ -83,54 +85,63 @@ class Sparse(ABC):
         wanted: int,
         phases: Sequence[Communicator],
     ) -> Generator[Handle, None, Agreed]:
-        """Collective over the parties. Pick, send, take; results are in the inbox at the end."""
+        """Select the top k, communicate them, and subtract them from the residual. Collective.
+
+        It yields handles to wait on, and leaves the results in the inbox. `wanted` is the k that
+        this group proposes for the next step, and `phases` has one communicator per round.
+        """
 
     @abstractmethod
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Positions (K,) int64 in the shard and what to subtract there, some pairs. Local.
+        """Yield the exchanged elements as (int64 indices in the shard, values) pairs. Local.
 
-        A position may come once per pair.
+        The values are to be subtracted at those indices. No index repeats within one pair.
         """
 
     def pending(self, start: int) -> tuple[np.ndarray, tuple[Span, ...]]:
-        """What waits outside `feedback` as `undo` would leave it, and which entries. Local.
+        """Return the collective's own residual and its spans in the flat vector. Local.
+
+        This is any residual outside the error feedback, as `undo` would leave it.
 
         Args:
-            start: Where the shard begins in the flat vector.
+            start: Offset of the shard in the flat vector.
         """
         return np.empty(0, np.float32), ()
 
-    def release(self, total_N: np.ndarray) -> None:  # noqa: B027 - as `undo`
-        """Add what is pending to the shard, which is about to be summed whole. Local."""
+    def release(self, total_N: np.ndarray) -> None:  # noqa: B027 - optional
+        """Move the collective's own residual into `total_N` before a dense all-reduce. Local."""
 
-    def refuse(self, parts: Sequence[slice] | None = None) -> None:  # noqa: B027 - as `undo`
-        """Restore what was pending before this step; None: in all of the shard. Local."""
+    def refuse(self, parts: Sequence[slice] | None = None) -> None:  # noqa: B027 - optional
+        """Revert this step's changes to the collective's own residual. Local.
 
-    def remember(self) -> None:  # noqa: B027 - as `undo`
-        """From now on `undo` restores what is pending at present. Local."""
+        Only the slices `parts` are reverted, or the entire shard if that is None.
+        """
 
-    def undo(self) -> None:  # noqa: B027 - most keep everything in `feedback`
-        """Take back what all steps since `remember` changed. Local."""
+    def remember(self) -> None:  # noqa: B027 - optional
+        """Snapshot the collective's own residual for `undo`. Local."""
 
-    def forget(self) -> None:  # noqa: B027 - as `undo`
-        """What was changed since `remember` stays. Local."""
+    def undo(self) -> None:  # noqa: B027 - optional
+        """Roll the collective's own residual back to the snapshot taken by `remember`. Local."""
+
+    def forget(self) -> None:  # noqa: B027 - optional
+        """Drop the snapshot of the collective's own residual. Local."""
 
 
 class Gather(Sparse):
-    """Everybody's entries to all."""
+    """Sparse collective in which every group all-gathers its top-k elements."""
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: Coding, k: int) -> int:
-        """Bytes of the inbox for up to `k` entries per party."""
+        """Return the size of the receive buffer for up to `k` elements per group."""
         return size * coding.slot_bytes(n, k)
 
     @staticmethod
     def sent_bytes(size: int, coding: Coding, k: int) -> float:
-        """Bytes a party sends per step by formula, without headers."""
+        """Return the bytes that a group sends per step, without headers."""
         return k * (size - 1) * coding.entry_bytes()
 
     def set_count(self, k: int) -> None:
-        """Send k entries from now on. Equal on all parties."""
+        """Set k, the number of elements sent per step, and lay out the message buffers."""
         self._k = k
         nbytes = self._coding.slot_bytes(self._n, k)
         self._arrived = self._inbox[: self._size * nbytes]
@@ -147,38 +158,31 @@ class Gather(Sparse):
         wanted: int,
         phases: Sequence[Communicator],
     ) -> Generator[Handle, None, Agreed]:
-        """Collective over the parties. Pick, send, take; results are in the inbox at the end."""
+        """Select the top k, subtract them from the residual, and all-gather them. Collective."""
         yield from feedback.ask_pick(self._k)
-        picked = feedback.pick(selector, self._k)
-        header = Header(picked.finite, feedback.residual_sq, wanted)
-        if picked.finite:
-            feedback.take(picked.indices_K, self._out.write(step, bucket, picked, header))
+        entries = feedback.pick(selector, self._k)
+        header = Header(entries.finite, feedback.residual_sq, wanted)
+        if entries.finite:
+            feedback.take(entries.indices_K, self._out.write(step, bucket, entries, header))
         else:
             self._out.write(step, bucket, NOTHING, header)
         yield phases[0].iallgather(self._outbox, self._arrived)
         return agreed([slot.header(step, bucket) for slot in self._slots])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Positions (K,) int64 in the shard and what to subtract there, one pair per party. Local.
-
-        A position may come once per pair.
-        """
+        """Yield each group's int64 indices in the shard and the values to subtract. Local."""
         for slot in self._slots:
-            _, indices, values = slot.read(step, bucket)
-            yield indices, values
+            yield slot.read(step, bucket)[1:]
 
 
 def slots_in(memory: np.ndarray, size: int, n: int, capacity: int, coding: Coding) -> list[Slot]:
-    """`size` slots one after another. Local."""
+    """Split a byte buffer into `size` consecutive message slots. Local."""
     nbytes = coding.slot_bytes(n, capacity)
-    return [
-        Slot(memory[part * nbytes : (part + 1) * nbytes], n, capacity, coding)
-        for part in range(size)
-    ]
+    return [Slot(memory[i * nbytes : (i + 1) * nbytes], n, capacity, coding) for i in range(size)]
 
 
 def agreed(headers: Sequence[Header]) -> Agreed:
-    """What one header per party says together. Local."""
+    """Combine the message headers of all groups into one summary. Local."""
     return Agreed(
         all(header.finite for header in headers),
         sum(header.residual_sq for header in headers),

@@ -1,18 +1,19 @@
-"""Owner exchange: entries go to the owner of their part of the vector, sums come back.
+"""Sparse collective "owner": reduce-scatter the top-k elements, then all-gather the top sums.
 
-    party m picks the k entries of acc_m of largest magnitude, sends each to its owner
-    owner: pending <- pending + what arrived, in party order
-           sent = the k / M entries of pending of largest magnitude;  pending <- pending - sent
+    group m selects the k elements of acc_m of largest magnitude, and sends each to its owner
+    owner: pending <- pending + the received elements, in group order
+           sent = the k / M elements of pending of largest magnitude;  pending <- pending - sent
     update = all owners' sent
 
-Two rounds; k entries change. Owners hold blocks in turn (`cyclic`), so the number of entries for
-one owner hardly varies: a slot has room for k/M + 4 sqrt(k/M) entries, and what does not fit stays
-in the sender's residual. What an owner does not send waits in its own, `pending`. Bytes sent per
-party and step: about 2 k (M - 1) / M entries. Memory: pending, n / M, and O(k).
+There are two rounds, and k elements change. Ownership is block-cyclic, so the number of elements
+per owner hardly varies. A message has space for k/M + 4 sqrt(k/M) elements, and those that do not
+fit stay in the sender's residual. What an owner does not forward stays in a second residual,
+`pending`. Each group sends about 2 k (M - 1) / M elements per step. Memory: n / M for pending, and
+O(k).
 
 The two phases are those of SparCML's split all-gather (Renggli et al. 2019, arXiv 1802.08021) and
-of Ok-Topk (Li, Hoefler 2022, arXiv 2201.07598, section 3). Differences: a residual on the owner's
-side in place of a global threshold, blocks in turn in place of balanced regions, constant sizes.
+of Ok-Topk (Li, Hoefler 2022, arXiv 2201.07598, section 3). Differences: a residual at the owner
+instead of a global threshold, block-cyclic instead of balanced regions, and constant message sizes.
 """
 
 from __future__ import annotations
@@ -30,31 +31,32 @@ from hpctrain.transport.communicator import Communicator, Handle
 
 
 class Owner(Sparse):
-    """Entries to the owner of their part, sums back."""
+    """Sparse collective that sends top-k elements to their owners and all-gathers the sums."""
 
     def _divide(self) -> None:
         self.parts = Cyclic(self._n, self._size)
         self._n = self.parts.length(0)
-        mine = 0 if self._me is None else self.parts.length(self._me)
-        self.pending_N = np.zeros(mine, np.float32)
-        """What this owner has not sent: the shard's entries `parts.outside(me, ...)`."""
+        n_owned = 0 if self._me is None else self.parts.length(self._me)
+        self.pending_N = np.zeros(n_owned, np.float32)
+        """The received sums that this owner has not forwarded, indexed within its partition."""
         self._changes: list[tuple[np.ndarray, np.ndarray]] = []
-        """Positions, and what was pending there before each change: of this step, or since
-        `remember`."""
+        """Indices and previous values of each change to the owner's residual, in this step or since
+        `remember`.
+        """
         self._step_began, self._remembers = 0, False
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: Coding, k: int) -> int:
-        """Bytes of the inbox for up to `k` entries per party."""
+        """Return the size of the receive buffer for up to `k` elements from all owners."""
         return size * coding.slot_bytes(Cyclic(n, size).length(0), -(-k // size))
 
     @staticmethod
     def sent_bytes(size: int, coding: Coding, k: int) -> float:
-        """Bytes a party sends per step by formula, without headers and spare room."""
+        """Return the bytes that a group sends per step, without headers and unused capacity."""
         return 2 * k * (size - 1) / size * coding.entry_bytes()
 
     def set_count(self, k: int) -> None:
-        """Send k entries from now on. Equal on all parties."""
+        """Set k, the number of elements sent per step, and lay out the message buffers."""
         size, n, coding = self._size, self._n, self._coding
         self._k, self._k_out = k, -(-k // size)
         nbytes = coding.slot_bytes(n, self._k_out)
@@ -78,17 +80,17 @@ class Owner(Sparse):
         wanted: int,
         phases: Sequence[Communicator],
     ) -> Generator[Handle, None, Agreed]:
-        """Collective over the parties. As `Gather.exchange`."""
+        """Send the top k to their owners, then all-gather each owner's largest sums. Collective."""
         self._begin_step()
         yield from feedback.ask_pick(self._k)
-        picked = feedback.pick(selector, self._k)
-        self._request(step, bucket, feedback, picked, wanted)
+        entries = feedback.pick(selector, self._k)
+        self._request(step, bucket, feedback, entries, wanted)
         yield phases[0].ialltoall(self._to_owners, self._from_all)
-        offers = [offer.read(step, bucket) for offer in self._offers]
-        all_finite = agreed([header for header, _, _ in offers]).finite
+        received = [slot.read(step, bucket) for slot in self._offers]
+        all_finite = agreed([header for header, _, _ in received]).finite
         sent = NOTHING
         if all_finite:
-            for _, positions, values in offers:
+            for _, positions, values in received:
                 self._change(positions, values)
             sent = selector.pick(self.pending_N, self._k_out)
             all_finite = sent.finite
@@ -100,13 +102,16 @@ class Owner(Sparse):
         return agreed([slot.header(step, bucket) for slot in self._results])
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """As `Gather.results`, one pair per owner. Local."""
+        """Yield each owner's int64 indices in the shard and the values to subtract. Local."""
         for part, slot in enumerate(self._results):
             _, positions, values = slot.read(step, bucket)
             yield self.parts.outside(part, positions), values
 
     def pending(self, start: int) -> tuple[np.ndarray, tuple[Span, ...]]:
-        """As `Sparse.pending`; live memory unless there is something to undo."""
+        """Return the owner's residual, as `undo` would leave it, and its spans. Local.
+
+        It aliases live memory unless there are changes to undo.
+        """
         pending_N = self.pending_N
         if self._me is None or not len(pending_N):
             return pending_N, ()
@@ -118,7 +123,7 @@ class Owner(Sparse):
         return pending_N, (Span(start + self._me * parts.block, stop, parts.block, stride),)
 
     def release(self, total_N: np.ndarray) -> None:
-        """Add what is pending to the shard, which is about to be summed whole. Local."""
+        """Move the owner's residual into `total_N` before a dense all-reduce. Local."""
         assert self._me is not None
         self._begin_step()
         positions = np.flatnonzero(self.pending_N)
@@ -127,7 +132,7 @@ class Owner(Sparse):
         self._change(positions, -values)
 
     def refuse(self, parts: Sequence[slice] | None = None) -> None:
-        """Restore what was pending before this step; None: in all of the shard. Local."""
+        """Revert this step's changes to the owner's residual in `parts`, or everywhere. Local."""
         changes = self._changes[self._step_began :]
         if parts is None:
             _go_back(self.pending_N, changes)
@@ -141,16 +146,16 @@ class Owner(Sparse):
                 self.pending_N[positions[chosen]] = values[chosen]
 
     def remember(self) -> None:
-        """From now on `undo` restores what is pending at present. Local."""
+        """Start logging changes to the owner's residual, so that `undo` can revert them. Local."""
         self._changes, self._remembers = [], True
 
     def undo(self) -> None:
-        """Take back what all steps since `remember` changed. Local."""
+        """Revert all changes to the owner's residual since `remember`. Local."""
         _go_back(self.pending_N, self._changes)
         self._changes = []
 
     def forget(self) -> None:
-        """What was changed since `remember` stays. Local."""
+        """Stop keeping the undo log across steps, which makes the changes final. Local."""
         self._remembers = False
 
     def _begin_step(self) -> None:
@@ -159,24 +164,24 @@ class Owner(Sparse):
         self._step_began = len(self._changes)
 
     def _change(self, positions: np.ndarray, values: np.ndarray) -> None:
-        """Add to what is pending (no position twice), so that it can be taken back."""
+        """Add values to the owner's residual at distinct positions, and log the old values."""
         before = self.pending_N[positions]
         self._changes.append((positions, before))
         self.pending_N[positions] = before + values
 
     def _request(
-        self, step: int, bucket: int, feedback: AnyFeedback, picked: Picked, wanted: int
+        self, step: int, bucket: int, feedback: AnyFeedback, picked: Picked, proposed_k: int
     ) -> None:
-        """Write each owner's slot and take from `feedback` what fits."""
-        header = Header(picked.finite, feedback.residual_sq, wanted)
+        """Encode each owner's message, and subtract the elements that fit from the residual."""
+        header = Header(picked.finite, feedback.residual_sq, proposed_k)
         if not picked.finite:
             picked = NOTHING
         for part, chosen in enumerate(self.parts.by_part(picked.indices_K)):
-            mine = Picked(picked.indices_K.take(chosen), picked.values_K.take(chosen), finite=True)
-            mine = largest(mine, self._room)
-            entries = Picked(self.parts.inside(mine.indices_K), mine.values_K, finite=True)
+            owned = Picked(picked.indices_K.take(chosen), picked.values_K.take(chosen), finite=True)
+            owned = largest(owned, self._room)
+            entries = Picked(self.parts.inside(owned.indices_K), owned.values_K, finite=True)
             written = self._requests[part].write(step, bucket, entries, header)
-            feedback.take(mine.indices_K, written)
+            feedback.take(owned.indices_K, written)
 
 
 def _go_back(pending_N: np.ndarray, changes: Sequence[tuple[np.ndarray, np.ndarray]]) -> None:
@@ -185,10 +190,10 @@ def _go_back(pending_N: np.ndarray, changes: Sequence[tuple[np.ndarray, np.ndarr
 
 
 class Cyclic:
-    """Block b of a vector belongs to part b modulo `parts`. All methods are local.
+    """Block-cyclic partition of a vector: block b belongs to part b modulo `parts`. Local.
 
-    Large entries crowd in some layers: contiguous parts would get very different numbers of them.
-    A block's length is a power of two, because shifts are much faster than divisions.
+    Large elements cluster in some layers, so contiguous parts would get very different numbers of
+    them. The block length is a power of two, because shifts are much faster than divisions.
 
     Args:
         n: Length of the vector.
@@ -196,19 +201,19 @@ class Cyclic:
     """
 
     def __init__(self, n: int, parts: int) -> None:
-        # Each part has some 16 blocks or more, but none is longer than 1024.
+        # Aim at 16 or more blocks per partition, of at most 1024 elements each.
         self._bits = max(0, min(10, (n // (16 * parts)).bit_length() - 1))
         self.n, self.parts, self.block = n, parts, 1 << self._bits
 
     def length(self, part: int) -> int:
-        """Entries of a part."""
+        """Return the number of elements in a part."""
         rounds, rest = divmod(self.n, self.block * self.parts)
         return rounds * self.block + min(max(rest - part * self.block, 0), self.block)
 
     def by_part(self, indices_K: np.ndarray) -> list[np.ndarray]:
-        """Which of these ascending entries belong to each part, as places in `indices_K`.
+        """Return, for each part, the positions in `indices_K` of the indices that it owns.
 
-        Entries of a block are neighbours, so whole blocks are brought into order, not entries.
+        The indices must ascend. Those of one block are then adjacent, so only blocks are reordered.
         """
         rounds = -(-self.n // (self.block * self.parts))
         counts_RP = np.bincount(indices_K >> self._bits, minlength=rounds * self.parts)
@@ -220,13 +225,13 @@ class Cyclic:
         return np.split(places, np.cumsum(counts_RP.sum(axis=0))[:-1])
 
     def inside(self, indices_K: np.ndarray) -> np.ndarray:
-        """The position of each entry within its part; ascends with the entries of a part."""
+        """Convert vector indices to positions within their parts, preserving their order."""
         positions: np.ndarray = (indices_K >> self._bits) // self.parts << self._bits
         positions |= indices_K & (self.block - 1)
         return positions
 
     def outside(self, part: int, positions_K: np.ndarray) -> np.ndarray:
-        """The entries that lie at these positions of a part."""
+        """Convert positions within one part to indices of the full vector."""
         indices: np.ndarray = (positions_K >> self._bits) * self.parts + part << self._bits
         indices |= positions_K & (self.block - 1)
         return indices

@@ -1,0 +1,19 @@
+"""Limits that both the [exchange] configuration and the exchanges check; imports no torch."""
+
+from __future__ import annotations
+
+FIRST_STAGE = 0.25
+"""Top-k density of the first warm-up stage, and the ratio of each stage to the previous one."""
+
+
+def require_float32(kind: str, dtype: str) -> None:
+    """Check that the model is float32, which the exchange `kind` requires. Local.
+
+    Raises:
+        ValueError: `dtype` is not "float32".
+    """
+    if dtype != "float32":
+        raise ValueError(
+            f'exchange.kind = "{kind}" sends float32 gradients, but train.dtype = "{dtype}"; use '
+            '"float32", or exchange.kind = "dense"'
+        )
