@@ -105,11 +105,8 @@ class DeviceFeedback(Residual[Tensor]):
             self._finite = HostCopy(torch.isfinite(self._acc_N.sum()))
         selected = pick_on_device(self._acc_N[start:stop], k, self._step)
         # Pack everything into one copy, so that the host waits for the device only once.
-        parts = [
-            selected.indices_K.to(torch.int32),
-            selected.values_K,
-            selected.finite.to(torch.uint8),
-        ]
+        indices, finite = selected.indices_K.to(torch.int32), selected.finite.to(torch.uint8)
+        parts = [indices, selected.values_K, finite]
         return self._send(torch.cat([part.reshape(-1).view(torch.uint8) for part in parts]))
 
     def pick(self, selector: Selector, k: int, start: int = 0, stop: int | None = None) -> Picked:

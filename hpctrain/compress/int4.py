@@ -25,16 +25,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4_levels import (
-    CHUNK,
-    CODE_BYTES,
-    CUTS,
-    LEAST_SHARE,
-    MIDDLE,
-    SCALE_BYTES,
-    A,
-    B,
-)
+from hpctrain.compress import int4_levels as levels
+from hpctrain.compress.int4_levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
 from hpctrain.compress.numba_fallback import INT4, choose_kernel
 
 _AT_ONCE = 64 * CHUNK
@@ -176,20 +168,20 @@ def round_off(x_CK: Tensor) -> tuple[Tensor, Tensor]:
     while total.shape[1] > 1:  # pairwise, in the same order as the numba kernel
         total = total[:, : total.shape[1] // 2] + total[:, total.shape[1] // 2 :]
     scale = total / (x_CK != 0).sum(1, keepdim=True).clamp_min(1)
-    scale = torch.maximum(scale, magnitude.amax(1, keepdim=True) * LEAST_SHARE)
+    scale = torch.maximum(scale, magnitude.amax(1, keepdim=True) * levels.LEAST_SHARE)
     scales_C = (scale[:, 0].view(torch.int32) >> 16).to(torch.int16).view(torch.bfloat16)
     scale = scales_C[:, None].float()
     level = torch.zeros_like(x_CK, dtype=torch.uint8)
-    for threshold in CUTS:
+    for threshold in levels.CUTS:
         level += (magnitude > scale * threshold).view(torch.uint8)
     level = level.float()
     signed = torch.where(x_CK < 0, -level, level)
-    low, high = (signed + MIDDLE).to(torch.uint8).split(CODE_BYTES, 1)
+    low, high = (signed + levels.MIDDLE).to(torch.uint8).split(CODE_BYTES, 1)
     x_CK.sub_(level.mul_(B).add_(A).mul_(signed).mul_(scale))
     return scales_C, low | high << 4
 
 
 def entries(scales_C: Tensor, codes_CB: Tensor) -> Tensor:
     """Decode 4-bit codes and their scales into (C, 256) float32 values, on their device."""
-    signed = torch.cat([codes_CB & 15, codes_CB >> 4], 1).float().sub_(MIDDLE)
+    signed = torch.cat([codes_CB & 15, codes_CB >> 4], 1).float().sub_(levels.MIDDLE)
     return signed.abs().mul_(B).add_(A).mul_(signed).mul_(scales_C[:, None])

@@ -65,16 +65,10 @@ class LowRank:
         for grad, k in zip(grads, ks, strict=True):
             rows, columns = grad.shape
             q_range = slice(at_q, at_q + columns * k)
-            self._matrices.append(
-                _Matrix(
-                    grad,
-                    self.residual_N[at : at + grad.numel()].view(rows, columns),
-                    p_N[at_p : at_p + rows * k].view(rows, k),
-                    self.q_N[q_range].view(columns, k),
-                    self._q_own_N[q_range].view(columns, k),
-                    self.q_sum_N[q_range].view(columns, k),
-                )
-            )
+            residual = self.residual_N[at : at + grad.numel()].view(rows, columns)
+            p = p_N[at_p : at_p + rows * k].view(rows, k)
+            qs = (q[q_range].view(columns, k) for q in (self.q_N, self._q_own_N, self.q_sum_N))
+            self._matrices.append(_Matrix(grad, residual, p, *qs))
             at, at_p, at_q = at + grad.numel(), at_p + rows * k, q_range.stop
 
     def begin(self) -> None:

@@ -83,8 +83,8 @@ class ReadyBuckets:
                 return
             if index < self._next:
                 raise UsageError(
-                    f"a gradient of {self._buckets[index].name} arrived after its sum over the "
-                    "ranks had begun: a layer stands in several reentrant checkpoints. Call "
+                    f"a gradient of {self._buckets[index].name} arrived after its all-reduce "
+                    "had started: a layer is used in several reentrant checkpoints. Call "
                     "torch.utils.checkpoint.checkpoint with use_reentrant=False"
                 )
             if self._arrived[number]:

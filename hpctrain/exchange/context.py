@@ -59,10 +59,5 @@ class ExchangeContext:
             return LocalRule(self.optimiser.betas[0], feedback=feedback)
         sgd = self.optimiser
         assert isinstance(sgd, Sgd), "refused by require_fit"
-        return LocalRule(
-            momentum=sgd.momentum,
-            nesterov=sgd.nesterov,
-            weight_decay=sgd.weight_decay / parties,
-            feedback=feedback,
-            masking=masking and sgd.momentum > 0.0,
-        )
+        weight_decay, masking = sgd.weight_decay / parties, masking and sgd.momentum > 0.0
+        return LocalRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)

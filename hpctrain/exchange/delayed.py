@@ -131,12 +131,11 @@ class DelayedExchange(Exchange):
         self._under_way.clear()
         self._unreached.clear()
         for index in range(sum(name.startswith("sum.") for name in state.tensors)):
-            unused_mask = state.tensors.get(f"unreached.{index}")
-            self._unreached.append(
-                []
-                if unused_mask is None
-                else torch.nonzero(unused_mask.tensor == 1.0).flatten().tolist()
+            mask = state.tensors.get(f"unreached.{index}")
+            unused = (
+                torch.nonzero(mask.tensor == 1.0).flatten().tolist() if mask is not None else []
             )
+            self._unreached.append(unused)
             sum_P = state.tensors[f"sum.{index}"].tensor.clone()
             if not all_finite(sum_P):  # hpctrain 0.1 saved such sums; they can never be applied
                 sum_P.zero_()

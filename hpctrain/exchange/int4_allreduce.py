@@ -106,9 +106,8 @@ class Rounding(Residual[Tensor]):
             for outer in unreached:
                 start, stop = max(where.start, outer.start), min(where.stop, outer.stop)
                 if start < stop:
-                    frozen = slice(
-                        packed.start + start - where.start, packed.start + stop - where.start
-                    )
+                    shift = packed.start - where.start
+                    frozen = slice(start + shift, stop + shift)
                     self._next_N[frozen] = self.residual_N[frozen]
         self.residual_N = self._next_N
 
@@ -175,9 +174,8 @@ class FewBitSums(Rounding):
             start, stop = self._part(bucket.stop - bucket.start, self._parties.place)
             packed = slice(size, size := size + stop - start)
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
-        super().__init__(
-            formats, self._comm, regions, size, (self._parties.mine, self._parties.count)
-        )
+        group = self._parties.mine, self._parties.count
+        super().__init__(formats, self._comm, regions, size, group)
         quantized = flat.n_params if self._parties.count > 1 else 0
         self._codes = {bits: Bfloat16() if bits == 16 else FourBits(quantized) for bits in formats}
         threaded = flat.n_params >= THREADED_FROM and self._comm.any_thread
@@ -260,9 +258,8 @@ class FewBitSums(Rounding):
 
     def _messages(self, part_N: Tensor) -> tuple[np.ndarray, list[np.ndarray]]:
         """Allocate the all-gather buffer of one shard; return it and its view for each owner."""
-        lengths = [
-            self._code.message_bytes(len(piece)) for piece in cut(part_N, self._parties.count)
-        ]
+        slices = cut(part_N, self._parties.count)
+        lengths = [self._code.message_bytes(len(piece)) for piece in slices]
         buffer = np.empty(sum(lengths), np.uint8)
         return buffer, np.split(buffer, np.cumsum(lengths)[:-1])
 

@@ -70,10 +70,8 @@ class GpuFewBitSums(Rounding):
         group = links.party, links.count
         super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
         self._under_way = False
-        description = " or ".join(map(str, formats))
-        self.algorithm = (
-            f"{description} an entry, to owners, and their sums to all, by {reducer.name}"
-        )
+        bits = " or ".join(map(str, formats))
+        self.algorithm = f"{bits} an entry, to owners, and their sums to all, by {reducer.name}"
         self.algorithm += nccl_network.remark(context.comm.topology.n_nodes)
         self._deferred: list[tuple[int, Tensor]] = []
         """Buckets that are ready, but whose divisor has not arrived."""

@@ -154,19 +154,15 @@ class Optimiser(ABC):
         instead has one key "<vector>" with this rank's pieces.
         """
         pieces = self._shard.placed() if self._shard else None
-        if pieces is None:
-            flat = self._flat
-            tensors = {
-                f"{vector_name}.{name}": Placed(flat.view(position, vector[in_state]))
-                for vector_name, vector in self.vectors.items()
-                for position, name in enumerate(flat.names)
-                for _, in_state in self._owned(flat.slices[position])
-            }
-        else:
-            tensors = {
-                name: Placed(vector, "pieces", "sum", pieces)
-                for name, vector in self.vectors.items()
-            }
+        if pieces is not None:
+            return State({n: Placed(v, "pieces", "sum", pieces) for n, v in self.vectors.items()})
+        flat = self._flat
+        tensors = {
+            f"{vector_name}.{name}": Placed(flat.view(position, vector[in_state]))
+            for vector_name, vector in self.vectors.items()
+            for position, name in enumerate(flat.names)
+            for _, in_state in self._owned(flat.slices[position])
+        }
         return State(tensors)
 
     def load_state(self, state: State) -> None:

@@ -192,11 +192,8 @@ def require_hidden_matrices(flat: FlatModel, positions: Sequence[int]) -> None:
         ConfigError: some are not; the message names them.
     """
     embeddings = {m.weight for m in flat.module.modules() if isinstance(m, nn.Embedding)}
-    invalid = [
-        flat.names[i]
-        for i in positions
-        if len(flat.shapes[i]) != 2 or flat.parameters[i] in embeddings
-    ]
+    params = ((flat.names[i], flat.shapes[i], flat.parameters[i]) for i in positions)
+    invalid = [name for name, shape, p in params if len(shape) != 2 or p in embeddings]
     if invalid:
         raise ConfigError(
             f"Muon is for the matrices of hidden layers, and gets {len(invalid)} other "

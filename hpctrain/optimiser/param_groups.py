@@ -28,11 +28,8 @@ def make_grouped(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
     for number, group in enumerate(config.group):
         positions = [rest.pop(name) for name in _found(group, list(rest))]
         if isinstance(group, SameGroup):
-            options = {
-                "params": [flat.parameters[i] for i in positions],
-                "lr_scale": group.lr_scale,
-            }
-            param_groups.append(options | group.args)
+            params = [flat.parameters[i] for i in positions]
+            param_groups.append({"params": params, "lr_scale": group.lr_scale} | group.args)
         else:
             name = f"{group.kind.rpartition(':')[2]} {number}"
             others[name] = group.build(flat, positions)
@@ -43,9 +40,8 @@ def make_grouped(config: AdamW | CustomOptimiser, flat: FlatModel) -> Optimiser:
         first = {"rest": ungrouped.build(flat, shard)}
         return GroupedOptimiser(flat, first | others, config.clip_norm, config.half_life_batch)
     if rest:
-        param_groups.append(
-            {"params": [flat.parameters[i] for i in rest.values()], "lr_scale": 1.0}
-        )
+        params = [flat.parameters[i] for i in rest.values()]
+        param_groups.append({"params": params, "lr_scale": 1.0})
     if param_groups:
         main = make_optimiser("optimiser", config.kind, config.args, param_groups, flat, clip_norm)
         if not others:

@@ -29,9 +29,7 @@ class SgdOptimiser(Optimiser):
         self._params = [flat.params_P[in_flat] for in_flat, _ in owned]
         self._grads = [flat.grads_P[in_flat] for in_flat, _ in owned]
         velocity = self.vectors.get("momentum_buffer")
-        self._velocities = [
-            None if velocity is None else velocity[in_state] for _, in_state in owned
-        ]
+        self._velocities = [None if velocity is None else velocity[part] for _, part in owned]
         self._momentum, self._nesterov, self._weight_decay = momentum, nesterov, weight_decay
 
     def _update(self, lr: float, batch: int | None) -> None:

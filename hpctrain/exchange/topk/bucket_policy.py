@@ -258,11 +258,7 @@ class Counts:
             comm = self._parties.phases[0]
             seconds = second_cost(comm, self._shards.kind, config.coding, compute_s)
         compressor: Compressor = "sign" if config.values == "sign" else "top"
-        return TunedDensity(
-            tune.cost_of(seconds),
-            tune.lowest,
-            tune.highest,
-            compressor,
-            index_bits=8 * config.coding.index_bytes,
-            value_bits=32 if compressor == "sign" else config.coding.value_bits,
-        )
+        index_bits = 8 * config.coding.index_bytes
+        value_bits = 32 if compressor == "sign" else config.coding.value_bits
+        cost = tune.cost_of(seconds)
+        return TunedDensity(cost, tune.lowest, tune.highest, compressor, index_bits, value_bits)

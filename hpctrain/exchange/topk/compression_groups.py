@@ -457,12 +457,9 @@ class Shards:
         """Combine the outcomes of all shards; after a fence, identical within a group. Local."""
         rows = np.array(self._boards)
         finite, residual_sq, _, error_sq, fresh_sq, _ = rows.sum(axis=(0, 1))
-        return ShardReport(
-            bool(finite == rows.shape[0] * rows.shape[1]),
-            float(residual_sq),
-            rows[:, :, 2].T,
-            math.sqrt(error_sq / fresh_sq) if fresh_sq else math.nan,
-        )
+        xi = math.sqrt(error_sq / fresh_sq) if fresh_sq else math.nan
+        all_finite = bool(finite == rows.shape[0] * rows.shape[1])
+        return ShardReport(all_finite, float(residual_sq), rows[:, :, 2].T, xi)
 
     def tally(self, is_dense: Sequence[bool], report: ShardReport) -> dict[str, float]:
         """Return the step's density, bytes, residual norm and xi for metrics.jsonl. Local.

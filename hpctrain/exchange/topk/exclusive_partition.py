@@ -62,9 +62,8 @@ class Exclusive(Sparse):
         """Set k, the number of elements sent per step, and lay out the message buffers."""
         self._k = -(-k // self._size)
         size, n, k_part = self._size, self._n, self._k
-        index_bytes, value_bytes = (
-            coding.slot_bytes(n, k_part) for coding in (self._places, self._numbers)
-        )
+        index_bytes = self._places.slot_bytes(n, k_part)
+        value_bytes = self._numbers.slot_bytes(n, k_part)
         self._where = self._inbox[: size * index_bytes]
         self._sums = self._inbox[size * index_bytes : size * (index_bytes + value_bytes)]
         self._place_slots = slots_in(self._where, size, n, k_part, self._places)
