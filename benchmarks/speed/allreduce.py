@@ -1,16 +1,15 @@
-"""Dense sums between nodes, side by side: hpctrain, plain Horovod, MPI_Allreduce, Gloo.
+"""Compares the all-reduce time of hpctrain, plain Horovod, MPI_Allreduce and Gloo between nodes.
 
-On a virtual cluster of 4 nodes with 1 rank each (needs root; tests/cluster), gradients of 4 and
-40 MB of float32. Each system is a job of its own, because Open MPI reads its settings when it
-starts; the jobs take turns in rounds. Reported: the median over rounds of each job's median time of
-one sum (the slowest rank's), beside the link's floor, 2(P-1)/P x bytes / rate.
+It runs on a virtual cluster of 4 nodes with 1 rank each (needs root; tests/cluster), with float32
+gradients of 4 and 40 MB. Each system is a separate job, because Open MPI reads its settings at
+start-up; the jobs alternate in rounds. It reports the median over rounds of each job's median
+all-reduce time on the slowest rank, next to the link's lower bound, 2(P-1)/P x bytes / rate.
 
     python -m benchmarks.speed.allreduce [--nodes 4] [--rate 1gbit] [--rounds 5] [--out FILE.json]
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import statistics
 import sys
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.figures import RED, bars, panels_of, read_record
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import make_parser, parse_result, python_module, write_results
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -42,7 +42,7 @@ SYSTEMS = {
 
 
 def hpctrain_sum(backend: str, bucket_mib: float | None) -> Callable[[Any], None]:
-    """The dense exchange's way: buckets in order, then finish."""
+    """Return a function that all-reduces a gradient bucket by bucket, like the dense exchange."""
     import torch
 
     from hpctrain.exchange.buckets import make_buckets
@@ -55,7 +55,7 @@ def hpctrain_sum(backend: str, bucket_mib: float | None) -> Callable[[Any], None
 
     def run(gradient: torch.Tensor) -> None:
         if gradient.numel() not in reducers:
-            # Layers of 1 MB, as in the peer's job.
+            # Layers of 1 MB, as in the plain Horovod job.
             layers = [250_000] * (gradient.numel() // 250_000)
             names = [f"layer{number}" for number in range(len(layers))]
             buckets = make_buckets(names, layers, 4, int(mib * 2**20))
@@ -98,17 +98,17 @@ def gloo_sum(address: str) -> Callable[[Any], None]:
     from mpi4py import MPI
 
     rank, size = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
-    where = f"tcp://{address}:{GLOO_PORT}"
-    dist.init_process_group("gloo", init_method=where, rank=rank, world_size=size)
+    url = f"tcp://{address}:{GLOO_PORT}"
+    dist.init_process_group("gloo", init_method=url, rank=rank, world_size=size)
     return lambda gradient: dist.all_reduce(gradient)
 
 
 def rank_main(system: str, address: str) -> None:
-    """One rank of one job: rank 0 prints {"4": seconds, "40": seconds}."""
+    """Time one system's all-reduce on this rank; rank 0 prints the seconds by size in MB."""
     import torch
 
     torch.set_num_threads(1)
-    makes: dict[str, Callable[[], Callable[[Any], None]]] = {
+    factories: dict[str, Callable[[], Callable[[Any], None]]] = {
         "hpctrain, horovod": lambda: hpctrain_sum("horovod", None),
         "hpctrain, mpi": lambda: hpctrain_sum("mpi", None),
         "hpctrain, horovod, one bucket": lambda: hpctrain_sum("horovod", 1024),
@@ -118,11 +118,11 @@ def rank_main(system: str, address: str) -> None:
         "MPI_Allreduce": plain_mpi_sum,
         "Gloo": lambda: gloo_sum(address),
     }
-    run = makes[system]()
+    run = factories[system]()
     from mpi4py import MPI  # hpctrain has to start MPI first, with its settings
 
     comm = MPI.COMM_WORLD
-    found = {}
+    timings = {}
     for megabytes in MEGABYTES:
         gradient = torch.zeros(megabytes * 250_000)
         seconds = []
@@ -136,9 +136,9 @@ def rank_main(system: str, address: str) -> None:
             if repeat == 0 and not bool((gradient == expected).all()):
                 raise RuntimeError(f"{system}: wrong sum")
         slowest = [max(times) for times in zip(*comm.allgather(seconds[2:]), strict=True)]
-        found[str(megabytes)] = statistics.median(slowest)
+        timings[str(megabytes)] = statistics.median(slowest)
     if comm.rank == 0:
-        print("RESULT " + json.dumps(found), flush=True)
+        print("RESULT " + json.dumps(timings), flush=True)
     comm.Barrier()
 
 
@@ -155,29 +155,26 @@ def measure(nodes: int, rate: str, rounds: int) -> dict[str, Any]:
         assert limit, "a floor needs a rate"
         floors = {str(size): 8e6 * size * 2 * (nodes - 1) / nodes / limit for size in MEGABYTES}
         crossed: dict[str, float] = {}
-        for turn in range(rounds):
-            for system in list(SYSTEMS)[:: 1 if turn % 2 == 0 else -1]:
+        address = cluster.plan.address("node1")
+        env = {"GLOO_SOCKET_IFNAME": "eth0", "PYTHONPATH": "."}
+        for round_index in range(rounds):
+            for system in list(SYSTEMS)[:: 1 if round_index % 2 == 0 else -1]:
                 before = sum(sent for sent, _ in cluster.link_bytes().values())
-                command = [sys.executable, "-m", "benchmarks.speed.allreduce", "--rank", system]
-                output = cluster.run(
-                    [*command, cluster.plan.address("node1")],
-                    ranks=nodes,
-                    per_node=1,
-                    extra={"GLOO_SOCKET_IFNAME": "eth0", "PYTHONPATH": "."},
-                )
-                line = next(row for row in output.splitlines() if row.startswith("RESULT "))
-                for size, seconds in json.loads(line.removeprefix("RESULT ")).items():
+                command = python_module("benchmarks.speed.allreduce", "--rank", system, address)
+                output = cluster.run(command, ranks=nodes, per_node=1, extra=env)
+                result = parse_result(output)
+                for size, seconds in result.items():
                     times[system][size].append(seconds)
                 after = sum(sent for sent, _ in cluster.link_bytes().values())
                 sums = (REPEATS + 2) * sum(MEGABYTES) * 1e6
                 crossed[system] = (after - before) / nodes / sums
-                print(f"round {turn + 1}: {system}: {line}", file=sys.stderr, flush=True)
+                print(f"round {round_index + 1}: {system}: {result}", file=sys.stderr, flush=True)
     return {
         "nodes": nodes, "rate": rate, "rounds": rounds, "repeats": REPEATS, "links": links,
         "machine": describe_machine(), "systems": SYSTEMS, "floor_s": floors, "seconds": times,
         "link_bytes_per_gradient_byte": crossed,
         "median_s": {
-            system: {size: statistics.median(found) for size, found in by_size.items()}
+            system: {size: statistics.median(timings) for size, timings in by_size.items()}
             for system, by_size in times.items()
         },
     }  # fmt: skip
@@ -185,10 +182,8 @@ def measure(nodes: int, rate: str, rounds: int) -> dict[str, Any]:
 
 def table(record: dict[str, Any]) -> str:
     sizes = list(record["floor_s"])
-    rows = [
-        "| | " + " | ".join(f"{size} MB" for size in sizes) + " |",
-        "|---|" + "---|" * len(sizes),
-    ]
+    header = " | ".join(f"{size} MB" for size in sizes)
+    rows = [f"| | {header} |", "|---|" + "---|" * len(sizes)]
     floor = " | ".join(f"{1e3 * record['floor_s'][size]:.0f} ms" for size in sizes)
     rows.append(f"| the link's floor | {floor} |")
     for system, median in record["median_s"].items():
@@ -201,7 +196,7 @@ def table(record: dict[str, Any]) -> str:
 
 
 def draw(results: Path) -> Figure:
-    """Time of a dense sum over the link's floor."""
+    """Plot each system's all-reduce time relative to the link's lower bound."""
     record = read_record(results / "allreduce.json")
     title = f"Dense sum of float32, {record['nodes']} nodes x 1 rank, {record['rate']} links"
     sizes = list(record["floor_s"])
@@ -223,15 +218,13 @@ def main() -> None:
     if sys.argv[1:2] == ["--rank"]:
         rank_main(*sys.argv[2:4])
         return
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--rate", default="1gbit")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     record = measure(args.nodes, args.rate, args.rounds)
-    if args.out:
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    write_results(args.out, record)
     print(table(record))
 
 

@@ -1,10 +1,10 @@
-"""`exchange = "auto"` against dense, step by step in interleaved blocks of one job.
+"""Compares the step time of `exchange = "auto"` with the dense exchange, in interleaved blocks.
 
-Two ranks: on one host, and on two nodes of a virtual cluster (needs root) at two rates. Every rank
-holds one model per exchange and fills its gradient from a pool; a step is arm, finish, apply and
-the update, in blocks of 50 steps, the order of the exchanges turned round from block to block.
-Reported: the ratio of block times auto / the faster of Horovod and MPI, its mean over blocks
-(paired, on a logarithmic scale) and the upper 95 % bound of that (Student's t).
+Two ranks run on one host, and on two nodes of a virtual cluster (needs root) at two link rates.
+Every rank holds one model per exchange and fills its gradient from a pool. A step is arm, finish,
+apply and the update; blocks have 50 steps, and the order of the exchanges is reversed after each.
+It reports the paired geometric mean of the block times of auto relative to the faster of Horovod
+and MPI, and its upper 95 % bound (Student's t).
 
     python -m benchmarks.speed.auto_vs_dense [--blocks 20] [--out FILE.json]
 """
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.figures import BLUE, RED, panels_of, read_record
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import build_exchange, make_parser, parse_result, write_results
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -40,37 +41,23 @@ STUDENT_95 = {19: 1.729, 29: 1.699, 39: 1.685}
 
 
 def rank_main(n: int, blocks: int, steps: int) -> None:
-    """One rank: rank 0 prints the seconds of every block of every exchange."""
+    """Time all exchanges on this rank; rank 0 prints the seconds of every block."""
     import torch
-    from pydantic import TypeAdapter
     from torch import nn
 
-    from hpctrain.exchange import ExchangeConfig
-    from hpctrain.exchange.context import ExchangeContext
-    from hpctrain.models.flat import FlatModel
     from hpctrain.optimiser import Sgd
-    from hpctrain.optimiser.base import AppliedUpdate
     from hpctrain.transport import mpi
-    from hpctrain.transport.dense_reducer import make_reducer
 
     torch.set_num_threads(1)
     comm = mpi.start()
-    rule = Sgd(momentum=0.9)
-
-    def reducers(backend: Any, wire_dtype: Any, names: Any) -> Any:
-        return make_reducer(backend, wire_dtype, names, comm, torch.device("cpu"), 60.0)
-
+    sgd = Sgd(momentum=0.9)
     runs = {}
-    for name, table in EXCHANGES.items():
-        config = TypeAdapter(ExchangeConfig).validate_python(table)
+    for name, section in EXCHANGES.items():
         layers = max(1, n // LAYER)
         module = nn.ParameterList(
             [nn.Parameter(torch.zeros(100, n // layers // 100)) for _ in range(layers)]
         )
-        flat = FlatModel(module, config.comes_last)
-        exchange = config.build(ExchangeContext(flat, comm, reducers, rule))
-        applied = exchange.gives == "update"
-        runs[name] = flat, exchange, AppliedUpdate() if applied else rule.build(flat)
+        runs[name] = build_exchange(section, module, comm, sgd)
     pool = torch.randn(n + 97 * 16, generator=torch.Generator().manual_seed(comm.rank))
 
     def block(name: str) -> float:
@@ -89,31 +76,31 @@ def rank_main(n: int, blocks: int, steps: int) -> None:
 
     for name in runs:
         block(name)
-    found: dict[str, list[float]] = {name: [] for name in runs}
-    for turn in range(blocks):
-        for name in list(runs)[:: 1 if turn % 2 == 0 else -1]:
-            found[name].append(block(name))
+    timings: dict[str, list[float]] = {name: [] for name in runs}
+    for index in range(blocks):
+        for name in list(runs)[:: 1 if index % 2 == 0 else -1]:
+            timings[name].append(block(name))
     tally = runs["auto"][1].tally()
     if comm.rank == 0:
-        print("RESULT " + json.dumps({"seconds": found, "tally": tally}), flush=True)
+        print("RESULT " + json.dumps({"seconds": timings, "tally": tally}), flush=True)
     for _, exchange, _ in runs.values():
         exchange.close()
     comm.barrier()
 
 
-def compare(found: dict[str, list[float]]) -> dict[str, Any]:
-    """Mean of the paired ratios and its upper 95 % bound."""
+def compare(timings: dict[str, list[float]]) -> dict[str, Any]:
+    """Return the mean paired ratio of auto to the faster dense backend, and its 95 % bound."""
     dense = min(
-        (name for name in found if name != "auto"), key=lambda x: statistics.median(found[x])
+        (name for name in timings if name != "auto"), key=lambda x: statistics.median(timings[x])
     )
-    logs = [math.log(a / b) for a, b in zip(found["auto"], found[dense], strict=True)]
-    spread = statistics.stdev(logs) / math.sqrt(len(logs))
+    logs = [math.log(a / b) for a, b in zip(timings["auto"], timings[dense], strict=True)]
+    std_error = statistics.stdev(logs) / math.sqrt(len(logs))
     mean = statistics.fmean(logs)
     quantile = STUDENT_95.get(len(logs) - 1, 1.73)
     return {
         "against": dense,
         "ratio": math.exp(mean),
-        "upper_95": math.exp(mean + quantile * spread),
+        "upper_95": math.exp(mean + quantile * std_error),
     }
 
 
@@ -125,23 +112,22 @@ def measure(args: argparse.Namespace) -> list[dict[str, Any]]:
         for n in args.sizes:
             # A dense step of 40 MB takes 3 s at 100 Mbit/s: fewer of them there.
             steps = 50 if rate != "100mbit" or n < 10_000_000 else args.long_steps
-            words = ["-m", "benchmarks.speed.auto_vs_dense", "--rank", str(n)]
-            words += ["--blocks", str(args.blocks), "--steps", str(steps)]
+            argv = ["-m", "benchmarks.speed.auto_vs_dense", "--rank", str(n)]
+            argv += ["--blocks", str(args.blocks), "--steps", str(steps)]
             if rate is None:
                 output = subprocess.run(
-                    ["tools/launch", "2", "--", sys.executable, *words],
+                    ["tools/launch", "2", "--", sys.executable, *argv],
                     check=True, capture_output=True, text=True,
                 ).stdout  # fmt: skip
             else:
                 with Cluster.up(2, rate) as cluster:
                     output = cluster.run(
-                        [sys.executable, *words], ranks=2, per_node=1,
+                        [sys.executable, *argv], ranks=2, per_node=1,
                         extra={"PYTHONPATH": "."}, timeout_s=7200,
                     )  # fmt: skip
-            line = next(row for row in output.splitlines() if row.startswith("RESULT "))
-            found = json.loads(line.removeprefix("RESULT "))
+            result = parse_result(output)
             entry = {"rate": rate or "one host", "n": n, "blocks": args.blocks, "steps": steps}
-            results.append(entry | compare(found["seconds"]) | found)
+            results.append(entry | compare(result["seconds"]) | result)
             print(row_of(results[-1]), flush=True)
     return results
 
@@ -161,7 +147,7 @@ def row_of(entry: dict[str, Any]) -> str:
 
 
 def draw(results: Path) -> Figure:
-    """Ratio of `auto` to the faster dense exchange, with its upper bound."""
+    """Plot the step time of `auto` relative to the faster dense exchange, with its upper bound."""
     paths = sorted(results.glob("never_slower_*.json"))
     cells = [cell for path in paths for cell in read_record(path)["results"]]
     cells.sort(key=lambda cell: (["one host", "1gbit", "100mbit"].index(cell["rate"]), cell["n"]))
@@ -180,7 +166,7 @@ def draw(results: Path) -> Figure:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--blocks", type=int, default=20)
     parser.add_argument("--steps", type=int, default=50)
     parser.add_argument("--long-steps", type=int, default=5)
@@ -188,16 +174,14 @@ def main() -> None:
     parser.add_argument(
         "--rates", nargs="+", type=lambda x: None if x == "host" else x, default=RATES
     )
-    parser.add_argument("--out", type=Path)
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rank:
         rank_main(args.rank, args.blocks, args.steps)
         return
     results = measure(args)
-    if args.out:
-        record = {"machine": describe_machine(), "exchanges": EXCHANGES, "results": results}
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    record = {"machine": describe_machine(), "exchanges": EXCHANGES, "results": results}
+    write_results(args.out, record)
 
 
 if __name__ == "__main__":

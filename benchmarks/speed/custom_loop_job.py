@@ -1,9 +1,10 @@
-"""One loop of one's own under one system, for `benchmarks.speed.custom_loop`: as people write it."""
+"""The training job of `benchmarks.speed.custom_loop`: a plain loop under one of the systems."""
 
 from __future__ import annotations
 
 import argparse
 import os
+from itertools import pairwise
 
 import torch
 from torch import Tensor, nn
@@ -13,7 +14,7 @@ from benchmarks.speed.step_timer import Gate
 
 
 class Letters(nn.Module):
-    """A transformer over 32 letters."""
+    """A transformer that classifies sequences of 32 characters."""
 
     def __init__(self, width: int = 64, layers: int = 2) -> None:
         super().__init__()
@@ -23,19 +24,17 @@ class Letters(nn.Module):
         self.head = nn.Linear(width, 64)
 
     def forward(self, codes: Tensor) -> Tensor:
-        """(B, 32) -> (B, 64)."""
+        """Map character codes (B, 32) to logits (B, 64)."""
         return self.head(self.body(self.embed(codes))[:, -1])
 
 
 def task(name: str) -> tuple[nn.Module, Tensor, Tensor]:
-    """A model, and this rank's inputs and classes."""
+    """Return the named task's model, and this rank's inputs and labels."""
     torch.manual_seed(0)
     targets = torch.randint(0, 10, (16,))
     if name == "mlp":
         sizes = (784, 512, 512, 10)
-        layers = [
-            m for a, b in zip(sizes, sizes[1:], strict=False) for m in (nn.Linear(a, b), nn.ReLU())
-        ]
+        layers = [m for a, b in pairwise(sizes) for m in (nn.Linear(a, b), nn.ReLU())]
         return nn.Sequential(*layers[:-1]), torch.randn(16, 784), targets
     if name == "cnn":
         model = nn.Sequential(
@@ -48,7 +47,7 @@ def task(name: str) -> tuple[nn.Module, Tensor, Tensor]:
 
 
 def main() -> None:
-    """Train until the driver ends it."""
+    """Train until the benchmark driver ends the job."""
     parser = argparse.ArgumentParser()
     for option in ("--system", "--task", "--folder", "--job"):
         parser.add_argument(option, required=True)
@@ -63,8 +62,8 @@ def main() -> None:
         import torch.distributed as dist
 
         rank, size = (int(os.environ[f"OMPI_COMM_WORLD_{name}"]) for name in ("RANK", "SIZE"))
-        where = f"tcp://127.0.0.1:{args.port}"
-        dist.init_process_group("gloo", where, rank=rank, world_size=size)
+        url = f"tcp://127.0.0.1:{args.port}"
+        dist.init_process_group("gloo", url, rank=rank, world_size=size)
         trained = nn.parallel.DistributedDataParallel(model)
     elif args.system == "horovod":
         import horovod.torch as hvd

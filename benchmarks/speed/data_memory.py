@@ -1,6 +1,7 @@
-"""How much memory a data set costs a node: PSS of ranks that use it, less PSS of bare ranks.
+"""Measures a data set's memory per node: the PSS of ranks that read it, minus that of idle ranks.
 
-    python -m benchmarks.speed.data_memory --gib 2 --ranks 4 --out benchmarks/results/data_memory.json
+    python -m benchmarks.speed.data_memory --gib 2 --ranks 4 --out
+        benchmarks/results/data_memory.json
 
 Every rank reads every sample of the set, so that every page is in every rank's page table. A bare
 rank has the same modules, the same MPI and the same kind of source, with next to no data. PSS
@@ -21,6 +22,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import make_parser, python_module, write_results
 
 SOURCES = ["memory-map", "shared-window"]
 ROW_BYTES = 8192
@@ -52,7 +54,7 @@ def pss_bytes() -> int:
 
 
 def measure(source: str, nbytes: int, folder: Path, report: Path) -> None:
-    """Collective. One job's ranks: load, read everything, add up PSS."""
+    """Load and read the entire data set, and write every rank's PSS to `report`. Collective."""
     from hpctrain.data.loader import Loader
     from hpctrain.data.sampler import SampleOrder
     from hpctrain.transport import mpi
@@ -62,14 +64,13 @@ def measure(source: str, nbytes: int, folder: Path, report: Path) -> None:
     data = config_for(source, nbytes, folder).load(comm.node(), 0)
     load_s = time.perf_counter() - began
     began = time.perf_counter()
-    # Rank 0 of 1: this rank reads the whole order, as over many epochs every rank does.
+    # Sample as rank 0 of 1, so that this rank reads every sample, as it would over many epochs.
     with Loader(data.train, SampleOrder(len(data.train), 0, 0, 1)) as loader:
         for _ in range(-(-len(data.train) // BATCH)):
             loader.next(BATCH)
         read_s = time.perf_counter() - began
         comm.barrier()
-        mine = pss_bytes()
-        parts = comm.allgather_json(mine)
+        parts = comm.allgather_json(pss_bytes())
     if comm.rank == 0:
         result = {
             "data_bytes": data.nbytes,
@@ -84,25 +85,17 @@ def measure(source: str, nbytes: int, folder: Path, report: Path) -> None:
 def launch(source: str, nbytes: int, folder: Path, ranks: int) -> dict[str, Any]:
     report = folder / "report.json"
     worker = ["--worker", source, "--bytes", str(nbytes), "--folder", str(folder)]
-    command = [
-        "tools/launch",
-        str(ranks),
-        "--",
-        sys.executable,
-        "-m",
-        "benchmarks.speed.data_memory",
-    ]
-    subprocess.run([*command, *worker], check=True, timeout=1200)
+    command = python_module("benchmarks.speed.data_memory", *worker)
+    subprocess.run(["tools/launch", str(ranks), "--", *command], check=True, timeout=1200)
     result: dict[str, Any] = json.loads(report.read_text())
     report.unlink()
     return result
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--gib", type=float, default=2.0)
     parser.add_argument("--ranks", type=int, default=4)
-    parser.add_argument("--out", type=Path)
     parser.add_argument("--worker", choices=SOURCES, help=argparse.SUPPRESS)
     parser.add_argument("--bytes", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)
@@ -129,10 +122,8 @@ def main() -> None:
         "results": results,
         "within_limit": all(result["ratio"] <= LIMIT for result in results.values()),
     }
-    text = json.dumps(record, indent=2)
-    if args.out:
-        args.out.write_text(text + "\n")
-    print(text)
+    write_results(args.out, record, indent=2)
+    print(json.dumps(record, indent=2))
     sys.exit(0 if record["within_limit"] else 1)
 
 

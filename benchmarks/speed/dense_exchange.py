@@ -1,10 +1,11 @@
-"""Dense exchange side by side: hpctrain against a plain `hvd.DistributedOptimizer` script.
+"""Compares hpctrain's dense exchange with a plain `hvd.DistributedOptimizer` script.
 
-Two jobs of the same ranks, the same CNN, data and batch, take turns in blocks of steps; while one
-computes, the other is frozen. The first job of each pair of blocks alternates. Reported: the paired
-ratio of step times with its 95 % interval, and the time from `mpirun` to the end of the first step.
+Two jobs with the same ranks, CNN, data and batch size alternate in blocks of steps; while one
+computes, the other is frozen. The order within each pair of blocks alternates too. It reports the
+paired ratio of step times with its 95 % interval, and the time from `mpirun` to the end of the
+first step.
 
-    python -m benchmarks.speed.dense_exchange --data DIR [--ranks 2] [--blocks 24] [--steps 50] [--out FILE.json]
+    python -m benchmarks.speed.dense_exchange --data DIR [--ranks 2] [--blocks 24] [--steps 50]
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ import os
 import signal
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
 
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import make_parser, python_module, train_command, write_results
 
 CNN = {"channels": [32, 64], "hidden": 128}
 T_95 = {9: 2.262, 14: 2.145, 19: 2.093, 23: 2.069, 29: 2.045, 39: 2.023}
 
 
 class Job:
-    """One launched trainer whose ranks stop at gates."""
+    """A launched training job whose ranks pause after each block until they are released."""
 
     def __init__(self, name: str, command: list[str], folder: Path, ranks: int) -> None:
         self.name, self._ranks, self._folder = name, ranks, folder
@@ -43,7 +44,7 @@ class Job:
         self._reports: list[dict[str, float]] = []
 
     def wait(self) -> list[dict[str, float]]:
-        """Every rank's report at its gate."""
+        """Wait until every rank has paused, and return their timing reports."""
         reports = []
         for rank in range(self._ranks):
             with open(self._folder / f"{self.name}.{rank}.out") as pipe:
@@ -54,11 +55,11 @@ class Job:
         self._reports = reports
         return reports
 
-    def go(self, word: str = "go") -> None:
-        """Let every rank pass its gate."""
+    def go(self, command: str = "go") -> None:
+        """Send every paused rank a command: "go" runs the next block, "end" exits."""
         for rank in range(self._ranks):
             with open(self._folder / f"{self.name}.{rank}.in", "w") as pipe:
-                pipe.write(word + "\n")
+                pipe.write(command + "\n")
 
     def freeze(self) -> None:
         self._signal(signal.SIGSTOP)
@@ -67,7 +68,7 @@ class Job:
         self._signal(signal.SIGCONT)
 
     def finish(self) -> None:
-        """End the job at its gate."""
+        """Tell the paused ranks to exit, and kill the job if they do not."""
         self.thaw()
         self.go("end")
         try:
@@ -83,7 +84,7 @@ class Job:
 
 
 def block_s(job: Job) -> float:
-    """Seconds of one block: the slowest rank's."""
+    """Run one block of a job, and return the slowest rank's seconds."""
     job.thaw()
     job.go()
     seconds = max(report["block_s"] for report in job.wait())
@@ -92,14 +93,13 @@ def block_s(job: Job) -> float:
 
 
 def start_job(name: str, args: argparse.Namespace, folder: Path) -> Job:
-    """Launch one of the two trainers; returns at once."""
-    python = [sys.executable, "-m"]
+    """Launch the hpctrain or the plain Horovod job, without waiting for it."""
     if name == "plain":
-        program = [
-            *python, "benchmarks.speed.plain_horovod", "--folder", str(folder), "--data", args.data,
-            "--block", str(args.steps), "--batch", str(args.batch),
-            "--channels", *map(str, CNN["channels"]), "--hidden", str(CNN["hidden"]),
-        ]  # fmt: skip
+        program = python_module(
+            "benchmarks.speed.plain_horovod", "--folder", folder, "--data", args.data,
+            "--block", args.steps, "--batch", args.batch,
+            "--channels", *CNN["channels"], "--hidden", CNN["hidden"],
+        )  # fmt: skip
     else:
         model = {"folder": str(folder), "job": "hpctrain", "block": args.steps} | CNN
         settings = [
@@ -114,20 +114,16 @@ def start_job(name: str, args: argparse.Namespace, folder: Path) -> Job:
             "evaluate.every_epochs=0",
             *args.set,
         ]
-        program = [
-            *python, "hpctrain", "train", "configs/fashion-cnn.toml",
-            *[part for setting in settings for part in ("--set", setting)],
-            "--out", str(folder / "run"),
-        ]  # fmt: skip
+        program = train_command("configs/fashion-cnn.toml", folder / "run", settings)
     command = ["tools/launch", str(args.ranks), "--", *program]
     return Job(name, command, folder, args.ranks)
 
 
 def first_step_s(name: str, args: argparse.Namespace) -> float:
-    """Seconds from launch to the end of the first step, alone on the machine."""
+    """Return the seconds from launch to the end of the first step, with no other job running."""
     with tempfile.TemporaryDirectory() as folder:
-        one = argparse.Namespace(**{**vars(args), "steps": 1})
-        job = start_job(name, one, Path(folder))
+        single_step = argparse.Namespace(**{**vars(args), "steps": 1})
+        job = start_job(name, single_step, Path(folder))
         job.wait()
         job.go()
         ended = max(report["at"] for report in job.wait())
@@ -136,7 +132,7 @@ def first_step_s(name: str, args: argparse.Namespace) -> float:
 
 
 def interval(ratios: list[float]) -> tuple[float, float, float]:
-    """Geometric mean of paired ratios and its two-sided 95 % bounds (Student's t on logs)."""
+    """Return the geometric mean of paired ratios and its 95 % bounds (Student's t on logs)."""
     logs = [math.log(ratio) for ratio in ratios]
     mean = statistics.fmean(logs)
     near = min(T_95, key=lambda freedom: abs(freedom - (len(logs) - 1)))
@@ -145,7 +141,7 @@ def interval(ratios: list[float]) -> tuple[float, float, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--data", required=True, help="folder that holds fashion-mnist/")
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--batch", type=int, default=128)
@@ -153,7 +149,6 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=50)
     parser.add_argument("--starts", type=int, default=5)
     parser.add_argument("--set", action="append", default=[])
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     names = ["hpctrain", "plain"]
     starts: dict[str, list[float]] = {name: [] for name in names}
@@ -192,10 +187,8 @@ def main() -> None:
         "first_step_s": starts,
         "first_step_ratio_of_medians": start_ratio,
     }
-    text = json.dumps(record, indent=2)
-    if args.out:
-        args.out.write_text(text + "\n")
-    print(text)
+    write_results(args.out, record, indent=2)
+    print(json.dumps(record, indent=2))
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""Steps of GPT-2's 124M parameters between four nodes at a true 1 Gbit/s; computing is a wait.
+"""Measures GPT-2's step time (124M parameters) on four nodes at 1 Gbit/s, with emulated compute.
 
-Four A100 take about 0.2 s for 32 k tokens. Here every layer waits its share of that, a third of it
-forward, and then hands over a gradient: the processor does nothing but exchange. Half a core has to
-do for a node whose four GPUs come with four cores at least. So waits and links are 8 times slower,
-and seconds are divided by 8:
+Four A100s take about 0.2 s for 32 k tokens. Here each layer sleeps for its share of that, a third
+of it in the forward pass, and then returns a gradient, so the CPU only runs the exchange. Half a
+core stands in for a node whose four GPUs come with at least four cores. So sleeps and links are 8
+times slower, and the measured seconds are divided by 8:
 
-    step       seconds, the median, or the mean where replicas meet now and then
-    processor  seconds of a node in a step, not divided, less those without an exchange
+    step       seconds per step: the median, or the mean with periodic averaging
+    processor  a node's CPU seconds per step, not divided, minus those without an exchange
 
     python -m benchmarks.speed.gpt2_step_time [--gbit 1] [--systems NAME ...] [--out FILE.json]
 """
@@ -19,7 +19,6 @@ import os
 import statistics
 import sys
 import time
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -27,12 +26,13 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import make_parser, write_results
 
 NODES, SLOWER = 4, 8
 WAIT_S = 0.2 * SLOWER
 WIDTH, LAYERS = 768, 12
 EMBEDDINGS = [(50257, WIDTH), (1024, WIDTH)]
-"""The first is the output layer too, so that its gradient is the last to be there."""
+"""Embedding shapes. The first is tied to the output layer, so its gradient is ready last."""
 BLOCK = [
     (3 * WIDTH, WIDTH), (3 * WIDTH,), (WIDTH, WIDTH), (WIDTH,), (4 * WIDTH, WIDTH), (4 * WIDTH,),
     (WIDTH, 4 * WIDTH), (WIDTH,), (2, WIDTH), (2, WIDTH),
@@ -48,11 +48,11 @@ SYSTEMS = {
     "hpctrain DiLoCo, every 32": 64,
     "hpctrain SlowMo in int4, every 32": 64,
 }
-"""Steps that are timed."""
+"""The number of timed steps for each system."""
 
 
 class Computed(torch.autograd.Function):
-    """Waits as long as a layer computes, and has some gradient for its parameters."""
+    """Autograd function that sleeps for a layer's compute time and returns random gradients."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, seconds: float, noise: Tensor, *parameters: Tensor) -> Tensor:
@@ -67,7 +67,7 @@ class Computed(torch.autograd.Function):
 
 
 class Layer(nn.Module):
-    """Parameters of some shapes."""
+    """A layer with parameters of the given shapes that sleeps instead of computing."""
 
     def __init__(self, shapes: list[tuple[int, ...]], seconds: float, noise: Tensor) -> None:
         super().__init__()
@@ -79,17 +79,17 @@ class Layer(nn.Module):
 
 
 class Untouched(torch.optim.Optimizer):
-    """Leaves the parameters as they are: an update is no part of an exchange."""
+    """An optimizer that changes nothing, so that only the exchange is timed."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model.parameters(), {"lr": 1.0})
 
     def step(self, closure: Any = None) -> None:
-        """Nothing."""
+        """Leave the parameters unchanged."""
 
 
 def prepare(system: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> nn.Module:
-    """Collective. The model with its exchange."""
+    """Set up the named system's gradient exchange, and return the model to train. Collective."""
     import hpctrain
     from hpctrain.exchange import Dense, Topk
     from hpctrain.sync import Average
@@ -100,8 +100,8 @@ def prepare(system: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> 
         from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 
         rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
-        where = f"tcp://{os.environ['TRUE_SIZE_HEAD']}:29531"
-        dist.init_process_group("gloo", where, rank=rank, world_size=NODES)
+        url = f"tcp://{os.environ['TRUE_SIZE_HEAD']}:29531"
+        dist.init_process_group("gloo", url, rank=rank, world_size=NODES)
         if method == "float16":
             wrapped = nn.parallel.DistributedDataParallel(model)
             wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
@@ -126,7 +126,7 @@ def prepare(system: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> 
 
 
 def rank_main(system: str) -> None:
-    """One rank; prints [seconds, processor seconds] of its steps."""
+    """Train on this rank, and print the wall and CPU seconds of each step."""
     torch.set_num_threads(1)
     torch.manual_seed(int(os.environ["OMPI_COMM_WORLD_RANK"]))
     noise = torch.randn(EMBEDDINGS[0][0] * WIDTH)
@@ -134,20 +134,20 @@ def rank_main(system: str) -> None:
     model = nn.Sequential(*(Layer(shapes, WAIT_S / len(layers), noise) for shapes in layers))
     optimizer = Untouched(model)
     trained = prepare(system, model, optimizer)
-    found, steps = [], SYSTEMS[system]
+    timings, steps = [], SYSTEMS[system]
     for _ in range(steps + 3):
         began = time.perf_counter(), time.process_time()
         optimizer.zero_grad()
         trained(torch.ones(1, requires_grad=True)).sum().backward()
         optimizer.step()
-        found.append([time.perf_counter() - began[0], time.process_time() - began[1]])
-    print(f"FOUND {json.dumps(found[-steps:])}", flush=True)
+        timings.append([time.perf_counter() - began[0], time.process_time() - began[1]])
+    print(f"FOUND {json.dumps(timings[-steps:])}", flush=True)
     if dist.is_initialized():
-        os._exit(0)  # a rank that tears Gloo down may wait for ever for others that are gone
+        os._exit(0)  # tearing down Gloo can hang if other ranks have already exited
 
 
 def measure(system: str, cluster: Any) -> dict[str, float]:
-    """Seconds of a step, and a node's processor seconds in it."""
+    """Run one system on the cluster; return its step time and a node's CPU seconds per step."""
     program = [sys.executable, "-m", "benchmarks.speed.gpt2_step_time", "--rank", system]
     extra = {
         "PYTHONPATH": ".", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0",
@@ -165,11 +165,10 @@ def measure(system: str, cluster: Any) -> dict[str, float]:
 
 
 def main() -> None:
-    """Measure and print."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--gbit", type=float, default=1.0, help="a second, between nodes")
+    """Measure and print the step time of each system."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--gbit", type=float, default=1.0, help="link rate between nodes in Gbit/s")
     parser.add_argument("--systems", nargs="+", choices=list(SYSTEMS), default=list(SYSTEMS))
-    parser.add_argument("--out", type=Path)
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rank:
@@ -177,17 +176,16 @@ def main() -> None:
         return
     from tests.cluster.cluster import Cluster
 
-    found: dict[str, dict[str, float]] = {}
+    results: dict[str, dict[str, float]] = {}
     with Cluster.up(NODES, f"{1000 * args.gbit / SLOWER:g}mbit") as cluster:
         for system in dict.fromkeys(["no exchange", *args.systems]):
-            found[system] = here = measure(system, cluster)
+            results[system] = result = measure(system, cluster)
             if system != "no exchange":
-                own_s = found["no exchange"]["processor_s"]
-                here["processor_s"] = round(here["processor_s"] - own_s, 4)
-            print(system, here, flush=True)
-    record = {"machine": describe_machine(), "gbit": args.gbit, "slower": SLOWER, "systems": found}
-    if args.out:
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+                baseline_s = results["no exchange"]["processor_s"]
+                result["processor_s"] = round(result["processor_s"] - baseline_s, 4)
+            print(system, result, flush=True)
+    settings = {"machine": describe_machine(), "gbit": args.gbit, "slower": SLOWER}
+    write_results(args.out, settings | {"systems": results})
 
 
 if __name__ == "__main__":

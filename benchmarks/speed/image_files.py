@@ -1,14 +1,13 @@
-"""Images per second from JPEG files, with random crops: hpctrain's workers beside a DataLoader's.
+"""Compares JPEG loading throughput, with random crops, of hpctrain's workers and a DataLoader.
 
     python -m benchmarks.speed.image_files [--workers 2] [--pairs 5] [--out FILE]
 
-The model is tiny, so that decoding decides. Both read the same files in batches of 64, in one
-process with as many workers, and take turns.
+The model is tiny, so decoding dominates. Both read the same files in batches of 64, alternately, in
+one process with the same number of workers.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import statistics
@@ -23,6 +22,7 @@ from PIL import Image
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
+from benchmarks.speed.harness import make_parser, write_results
 from hpctrain.config.loader import from_mapping
 from hpctrain.trainer.builder import Options, World
 from hpctrain.trainer.entrypoint import run_on
@@ -31,8 +31,8 @@ from hpctrain.transport import mpi
 FILES, STORED, SIDE, BATCH = 512, 288, 224, 64
 
 
-class Crops(Dataset[tuple[Tensor, int]]):
-    """A random square of each image."""
+class RandomCropDataset(Dataset[tuple[Tensor, int]]):
+    """A data set that returns a random square crop of each JPEG file in a folder."""
 
     classes = range(10)
 
@@ -49,7 +49,7 @@ class Crops(Dataset[tuple[Tensor, int]]):
         return torch.from_numpy(pixels.copy()).permute(2, 0, 1).float().div_(255), row % 10
 
 
-class Tiny(nn.Module):
+class TinyModel(nn.Module):
     def __init__(self, spec: object = None) -> None:
         super().__init__()
         self.head = nn.Linear(3, 10)
@@ -59,21 +59,21 @@ class Tiny(nn.Module):
 
 
 def write(folder: Path) -> None:
-    """Smooth noise, which compresses as photographs do."""
-    draw = np.random.default_rng(0)
+    """Write JPEG files of smooth noise, which compresses like photographs."""
+    rng = np.random.default_rng(0)
     for number in range(FILES):
-        small = Image.fromarray(draw.integers(0, 256, (36, 36, 3), dtype=np.uint8))
+        small = Image.fromarray(rng.integers(0, 256, (36, 36, 3), dtype=np.uint8))
         small.resize((STORED, STORED), Image.Resampling.BICUBIC).save(folder / f"{number:04}.jpg")
 
 
 def plain(folder: Path, workers: int, epochs: int) -> float:
-    """Images per second of a loop with a DataLoader, after its first epoch."""
-    model, data = Tiny(), Crops(str(folder))
+    """Return the images per second of a plain loop with a DataLoader, after its first epoch."""
+    model, data = TinyModel(), RandomCropDataset(str(folder))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     loader = DataLoader(
         data, BATCH, shuffle=True, num_workers=workers, persistent_workers=True, drop_last=True
     )
-    seen, began = 0, 0.0
+    n_images, began = 0, 0.0
     for epoch in range(epochs):
         if epoch == 1:
             began = time.perf_counter()
@@ -81,20 +81,20 @@ def plain(folder: Path, workers: int, epochs: int) -> float:
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(images), labels).backward()
             optimizer.step()
-            seen += len(labels) if epoch else 0
-    return seen / (time.perf_counter() - began)
+            n_images += len(labels) if epoch else 0
+    return n_images / (time.perf_counter() - began)
 
 
 def ours(folder: Path, run: Path, workers: int, epochs: int) -> float:
-    """The same of a run of hpctrain's."""
+    """Return the images per second of an hpctrain run, after its first epoch."""
     tree: dict[str, Any] = {
         "data": {
-            "kind": "benchmarks.speed.image_files:Crops",
+            "kind": "benchmarks.speed.image_files:RandomCropDataset",
             "args": {"folder": str(folder)},
             "workers": workers,
             "test_fraction": 1 / FILES,
         },
-        "model": {"kind": "benchmarks.speed.image_files:Tiny"},
+        "model": {"kind": "benchmarks.speed.image_files:TinyModel"},
         "lr": {"base": 0.01},
         "batch": {"batch_global": BATCH},
         "train": {"epochs": epochs},
@@ -110,28 +110,26 @@ def ours(folder: Path, run: Path, workers: int, epochs: int) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--workers", type=int, default=os.cpu_count())
     parser.add_argument("--pairs", type=int, default=5)
     parser.add_argument("--epochs", type=int, default=5)
-    parser.add_argument("--out", type=Path)
-    given = parser.parse_args()
+    args = parser.parse_args()
     torch.set_num_threads(1)
     rates: dict[str, list[float]] = {"hpctrain": [], "DataLoader": []}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         write(folder)
-        for pair in range(given.pairs):
+        for pair in range(args.pairs):
             rates["hpctrain"].append(
-                ours(folder, folder / f"run-{pair}", given.workers, given.epochs)
+                ours(folder, folder / f"run-{pair}", args.workers, args.epochs)
             )
-            rates["DataLoader"].append(plain(folder, given.workers, given.epochs))
-            print({who: round(found[-1]) for who, found in rates.items()}, flush=True)
+            rates["DataLoader"].append(plain(folder, args.workers, args.epochs))
+            print({system: round(samples[-1]) for system, samples in rates.items()}, flush=True)
     ratios = [a / b for a, b in zip(rates["hpctrain"], rates["DataLoader"], strict=True)]
-    found = {"images_per_s": rates, "median_ratio": statistics.median(ratios)}
-    print(json.dumps(found))
-    if given.out:
-        given.out.write_text(json.dumps({"workers": given.workers, **found}, indent=1) + "\n")
+    result = {"images_per_s": rates, "median_ratio": statistics.median(ratios)}
+    print(json.dumps(result))
+    write_results(args.out, {"workers": args.workers, **result})
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
-"""Whether anything grows faster than what it is about: a usual size, and a much larger one.
+"""Checks for superlinear costs by timing operations at a typical and at a much larger size.
 
     python -m benchmarks.speed.input_scaling [NAME ...]
 
-CPU seconds of this process and those that it starts, after a small run that loads all that is
-needed. Ranks are threads of it, four of them a node, and what is shown is the sum over all: where
-each of N ranks reads a line about each, the sum has a part that grows with the square, and the time
-of one rank does not.
+It measures the CPU seconds of this process and its children, after a small run that imports
+everything. Ranks are threads, four per node, and the time is summed over them. So if each of N
+ranks reads one line per rank, the sum has a quadratic part although the time of one rank does not.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import run_threads
 
 Measured = dict[str, float]
-"""What was done -> CPU seconds."""
+"""CPU seconds by the name of the timed operation."""
 
 SMALL: dict[str, Any] = {
     "data": {"kind": "synthetic", "features": 20, "n_train": 256, "n_test": 64},
@@ -45,9 +44,9 @@ SMALL: dict[str, Any] = {
 }
 
 
-def train(out: Path, ranks: int = 1, **tables: Any) -> None:
-    """Train `SMALL` with other keys; goes on where the folder holds a run."""
-    tree = {name: SMALL.get(name, {}) | tables.get(name, {}) for name in {**SMALL, **tables}}
+def train(out: Path, ranks: int = 1, **sections: Any) -> None:
+    """Train `SMALL` with some keys overridden; resume if `out` already holds a run."""
+    tree = {name: SMALL.get(name, {}) | sections.get(name, {}) for name in {**SMALL, **sections}}
     run_threads(
         ranks,
         lambda comm: run_on(World(comm), from_mapping(tree), Options(out=out, resume="auto")),
@@ -55,60 +54,60 @@ def train(out: Path, ranks: int = 1, **tables: Any) -> None:
     )
 
 
-def call(*words: str | Path) -> None:
-    """A command of hpctrain's, which must end well."""
-    if code := run_command_line([str(word) for word in words]):
-        raise SystemExit(f"hpctrain {' '.join(map(str, words))} ended with {code}")
+def call(*argv: str | Path) -> None:
+    """Run an hpctrain command in this process, and exit if it fails."""
+    if code := run_command_line([str(word) for word in argv]):
+        raise SystemExit(f"hpctrain {' '.join(map(str, argv))} ended with {code}")
 
 
 def cpu_seconds(work: Callable[[], object]) -> float:
     began = os.times()
     work()
-    return sum(os.times()[:4]) - sum(began[:4])  # with processes that have ended
+    return sum(os.times()[:4]) - sum(began[:4])  # includes finished child processes
 
 
-def ranks(room: Path, size: int) -> Measured:
-    more = {"data": {"n_train": 8 * size}, "batch": {"batch_global": 2 * size}}
-    start = cpu_seconds(lambda: train(room / "run", size, **more))
-    again = cpu_seconds(lambda: train(room / "run", size, train={"steps": 8}, **more))
-    return {"start, 4 steps and a save": start, "resume, 4 steps and a save": again}
+def ranks(work_dir: Path, size: int) -> Measured:
+    overrides = {"data": {"n_train": 8 * size}, "batch": {"batch_global": 2 * size}}
+    start = cpu_seconds(lambda: train(work_dir / "run", size, **overrides))
+    resume = cpu_seconds(lambda: train(work_dir / "run", size, train={"steps": 8}, **overrides))
+    return {"start, 4 steps, checkpoint": start, "resume, 4 steps, checkpoint": resume}
 
 
-def tensors(room: Path, size: int) -> Measured:
+def tensors(work_dir: Path, size: int) -> Measured:
     parts = {"model": State({f"layers.{i}.weight": Placed(torch.ones(2)) for i in range(size)})}
-    folder = room / "step-00000001"
+    folder = work_dir / "step-00000001"
     write = cpu_seconds(
         lambda: snapshot.write_files(snapshot.SnapshotMemory(0, 1).take(1, parts), folder)
     )
     return {"write": write, "read": cpu_seconds(lambda: restore.load(folder, 0, 1))}
 
 
-def images(room: Path, size: int) -> Measured:
+def images(work_dir: Path, size: int) -> Measured:
     for name in ("cat", "dog"):
-        (room / "photos" / name).mkdir(parents=True)
+        (work_dir / "photos" / name).mkdir(parents=True)
         for at in range(size // 2):
-            (room / "photos" / name / f"{at}.png").touch()
-    source = ImageFolder(root=str(room), train="photos", side=16, workers=0)
+            (work_dir / "photos" / name / f"{at}.png").touch()
+    source = ImageFolder(root=str(work_dir), train="photos", side=16, workers=0)
     return {"list": cpu_seconds(lambda: run_threads(1, lambda comm: source.load(comm, 0)))}
 
 
-def held_out(room: Path, size: int) -> Measured:
-    return {"evaluate": cpu_seconds(lambda: train(room / "run", data={"n_test": size}))}
+def held_out(work_dir: Path, size: int) -> Measured:
+    return {"evaluate": cpu_seconds(lambda: train(work_dir / "run", data={"n_test": size}))}
 
 
-def steps(room: Path, size: int) -> Measured:
-    return {"train": cpu_seconds(lambda: train(room / "run", train={"steps": size}))}
+def steps(work_dir: Path, size: int) -> Measured:
+    return {"train": cpu_seconds(lambda: train(work_dir / "run", train={"steps": size}))}
 
 
-def lines(room: Path, size: int) -> Measured:
-    run = room / "run"
+def lines(work_dir: Path, size: int) -> Measured:
+    run = work_dir / "run"
     train(run)
     lengthen(run, size)
     return {name: cpu_seconds(lambda name=name: call(name, run)) for name in ("status", "report")}
 
 
-def checkpoints(room: Path, size: int) -> Measured:
-    run = room / "run"
+def checkpoints(work_dir: Path, size: int) -> Measured:
+    run = work_dir / "run"
     train(run)
     (first,) = (run / "checkpoints").glob("step-*")
     for step in range(5, size + 4):
@@ -116,11 +115,11 @@ def checkpoints(room: Path, size: int) -> Measured:
     return {name: cpu_seconds(lambda name=name: call(name, run)) for name in ("status", "report")}
 
 
-def jobs(room: Path, size: int) -> Measured:
-    config = room / "my.toml"
+def jobs(work_dir: Path, size: int) -> Measured:
+    config = work_dir / "my.toml"
     config.write_text(CONFIG)
-    words = ["submit", config, "--scheduler", "slurm", "--time", "1h", "--dry-run"]
-    return {"submit --seeds": cpu_seconds(lambda: call(*words, "--seeds", f"1-{size}"))}
+    argv = ["submit", config, "--scheduler", "slurm", "--time", "1h", "--dry-run"]
+    return {"submit --seeds": cpu_seconds(lambda: call(*argv, "--seeds", f"1-{size}"))}
 
 
 SIZES: dict[str, tuple[Callable[[Path, int], Measured], int, int]] = {
@@ -136,21 +135,23 @@ SIZES: dict[str, tuple[Callable[[Path, int], Measured], int, int]] = {
 
 
 def main() -> None:
-    """Measure and print a table."""
+    """Time each operation at both sizes, and print a Markdown table."""
     with tempfile.TemporaryDirectory() as first, redirect_stdout(io.StringIO()):
         train(Path(first, "run"))
         call("report", Path(first, "run"))
     print("| what | sizes | times | CPU seconds | times |\n|---|---|---|---|---|")
     for name in sys.argv[1:] or SIZES:
         measure, *sizes = SIZES[name]
-        found = []
+        results = []
         for size in sizes:
-            with tempfile.TemporaryDirectory() as room, redirect_stdout(io.StringIO()):
-                found.append(measure(Path(room), size))
-        for what, less in found[0].items():
-            row = [f"{name}: {what}", "; ".join(f"{size:,}" for size in sizes)]
-            row += [f"{sizes[1] / sizes[0]:.0f}", f"{less:.2f}; {found[1][what]:.2f}"]
-            print("|", " | ".join([*row, f"{found[1][what] / less:.1f}"]), "|", flush=True)
+            with tempfile.TemporaryDirectory() as work_dir, redirect_stdout(io.StringIO()):
+                results.append(measure(Path(work_dir), size))
+        for operation, small_s in results[0].items():
+            row = [f"{name}: {operation}", "; ".join(f"{size:,}" for size in sizes)]
+            row += [f"{sizes[1] / sizes[0]:.0f}", f"{small_s:.2f}; {results[1][operation]:.2f}"]
+            print(
+                "|", " | ".join([*row, f"{results[1][operation] / small_s:.1f}"]), "|", flush=True
+            )
 
 
 if __name__ == "__main__":

@@ -1,14 +1,13 @@
-"""A configured run and loops of one's own that take turns in the same processes, on slow links.
+"""Interleaves a configured AdamW run with custom training loops in the same processes.
 
-What else happens on the machine then falls on all of them alike. The configured run's model holds
-the other loops: before each of its blocks of steps, each of them makes as many.
+Other load on the machine then affects all of them equally. The configured run's model owns the
+custom loops: before each block of its own steps, it runs a block of each loop.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -19,34 +18,31 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks.speed.harness import train_command
 from hpctrain.data.spec import Spec
 
 Table = dict[str, Any]
 CONFIGURED = "configured"
-RULES = {
-    "sgd": (torch.optim.SGD, {"lr": 0.01, "momentum": 0.9}),
-    "adamw": (torch.optim.AdamW, {"lr": 0.001}),
-}
+LR = 0.001
 
 
 class Loop:
-    """A loop of one's own around `hpctrain.attach`, as people write it."""
+    """A typical custom training loop with `hpctrain.attach`."""
 
-    def __init__(self, model: nn.Module, rule: str, exchange: Table, comm: Any, batch: int) -> None:
+    def __init__(self, model: nn.Module, exchange: Table, comm: Any, batch: int) -> None:
         from pydantic import TypeAdapter
 
         import hpctrain
         from hpctrain.exchange import ExchangeConfig
 
         self._model, self._batch = model, batch
-        make, keys = RULES[rule]
-        # The configured run's update is torch's fused one too.
-        self._optimizer = make(model.parameters(), fused=True, **keys)
+        # The configured run uses torch's fused kernel too.
+        self._optimizer = torch.optim.AdamW(model.parameters(), LR, fused=True)
         table = TypeAdapter(ExchangeConfig).validate_python(exchange)
         hpctrain.attach(model, self._optimizer, table, comm)
 
     def step(self, data: tuple[Tensor, Tensor]) -> None:
-        """Collective."""
+        """Train on one random batch. Collective."""
         rows = torch.randint(len(data[0]), (self._batch,))
         inputs, targets = (part[rows] for part in data)
         self._optimizer.zero_grad()
@@ -54,24 +50,23 @@ class Loop:
         self._optimizer.step()
 
 
-class Turns(nn.Module):
-    """The configured run's model."""
+class InterleavingModel(nn.Module):
+    """The configured run's model, whose forward pass also runs and times the custom loops."""
 
     def __init__(
-        self, spec: Spec, cnn: Table, rule: str, own: dict[str, Table], steps: int, blocks: int,
-        out: str,
-    ) -> None:  # fmt: skip
+        self, spec: Spec, cnn: Table, loops: dict[str, Table], steps: int, blocks: int, out: str
+    ) -> None:
         super().__init__()
         self.inner = build(spec, cnn)
-        self._own, self._rule = own, rule
-        self._models = {name: build(spec, cnn) for name in own}.items()  # no parameters of this one
+        self._exchanges = loops
+        self._models = {name: build(spec, cnn) for name in loops}.items()  # not submodules
         self._steps, self._blocks, self._out = steps, blocks, Path(out)
         self._passes = 0
         self._began = self._now()
-        self._found: dict[str, list[list[float]]] = {name: [] for name in (CONFIGURED, *own)}
+        self._found: dict[str, list[list[float]]] = {name: [] for name in (CONFIGURED, *loops)}
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """(B, 1, 28, 28) -> (B, 10)."""
+        """Map images (B, 1, 28, 28) to logits (B, 10); run the loops between blocks."""
         if self.training and torch.is_grad_enabled():
             if self._passes % self._steps == 0:
                 self._turn(inputs)
@@ -110,16 +105,16 @@ class Turns(nn.Module):
         self._comm = mpi.start()
         self._data = inputs.repeat(20, 1, 1, 1), torch.arange(20 * len(inputs)) % 10
         self._loops = {
-            name: Loop(model, self._rule, self._own[name], self._comm, len(inputs))
+            name: Loop(model, self._exchanges[name], self._comm, len(inputs))
             for name, model in self._models
         }
 
     def _report(self) -> None:
-        """Rank 0 writes down the slowest rank's seconds of each block; the run is broken off."""
+        """Write the slowest rank's seconds of each block on rank 0, and exit. Collective."""
         for blocks in self._found.values():
             slowest = np.array(blocks)
             self._comm.allreduce(slowest, "max")
-            blocks[:] = slowest[1:].tolist()  # the first one warms up
+            blocks[:] = slowest[1:].tolist()  # the first block is the warm-up
         if self._comm.rank == 0:
             self._out.write_text(json.dumps(self._found))
         self._comm.barrier()
@@ -127,29 +122,24 @@ class Turns(nn.Module):
 
 
 def build(spec: Spec, cnn: Table) -> nn.Module:
-    """The model of each loop."""
+    """Build the CNN that the configured run and each loop train."""
     from hpctrain.models.cnn import Cnn
 
     return Cnn(kind="cnn", **cnn).build(spec)
 
 
-def turns(spec: Spec, **keys: Any) -> Turns:
-    """A `model.kind = "benchmarks.speed.interleaved_runs:turns"`; its `args` are those of `Turns`."""
-    return Turns(spec, **keys)
-
-
 def measure(
     rate: str, nodes: int, data: str, batch: int, exchange: Table, **keys: Any
 ) -> dict[str, list[list[float]]]:
-    """Of each loop and block: seconds and processor seconds, on a virtual cluster (needs root).
+    """Return the wall and CPU seconds of each loop's blocks on a virtual cluster (needs root).
 
     Args:
-        rate: Of each node's link, such as "100mbit".
-        nodes: With a rank each.
-        data: The folder of `fashion-mnist`.
-        batch: Samples of each rank.
-        exchange: The configured run's.
-        keys: Those of `Turns`, less `out`.
+        rate: Bandwidth of each node's link, such as "100mbit".
+        nodes: Number of nodes, with one rank each.
+        data: The folder that contains `fashion-mnist`.
+        batch: Samples per rank.
+        exchange: The [exchange] section of the configured run.
+        keys: The arguments of `InterleavingModel`, except `out`.
     """
     from tests.cluster.cluster import Cluster, ClusterError
 
@@ -157,39 +147,32 @@ def measure(
         result = Path(folder) / "result.json"
         settings = [
             f"data.root={json.dumps(data)}",
-            "model.kind=benchmarks.speed.interleaved_runs:turns",
+            "model.kind=benchmarks.speed.interleaved_runs:InterleavingModel",
             f"model.args={inline(keys | {'out': str(result)})}",
             f"exchange={inline(exchange)}",
             f"batch.batch_global={batch * nodes}",
             "train.epochs=1000",
-            f"lr.base={RULES[keys['rule']][1]['lr']}",
+            f"lr.base={LR}",
             "evaluate.every_epochs=0",
+            'optimiser={kind = "adamw"}',
         ]
-        if keys["rule"] == "sgd":
-            settings += ["optimiser.nesterov=false", "optimiser.weight_decay=0"]
-        else:
-            settings += [f"optimiser={inline({'kind': keys['rule']})}"]
-        program = [
-            sys.executable, "-m", "hpctrain", "train", "configs/fashion-cnn.toml",
-            *[part for setting in settings for part in ("--set", setting)],
-            "--out", f"{folder}/run",
-        ]  # fmt: skip
+        program = train_command("configs/fashion-cnn.toml", f"{folder}/run", settings)
         with Cluster.up(nodes, rate) as cluster:
             try:
                 cluster.run(
                     program, ranks=nodes, per_node=1, timeout_s=1800, extra={"PYTHONPATH": "."}
                 )
             except ClusterError:
-                if not result.exists():  # else it was broken off at its end, as planned
+                if not result.exists():  # otherwise the job exited on purpose after its report
                     raise
-        found: dict[str, list[list[float]]] = json.loads(result.read_text())
-        return found
+        timings: dict[str, list[list[float]]] = json.loads(result.read_text())
+        return timings
 
 
 def inline(table: Table) -> str:
-    """As an inline table of TOML."""
-    words = (
+    """Format a dict as a TOML inline table."""
+    pairs = (
         f"{json.dumps(k)} = {inline(v) if isinstance(v, dict) else json.dumps(v)}"
         for k, v in table.items()
     )
-    return "{" + ", ".join(words) + "}"
+    return "{" + ", ".join(pairs) + "}"

@@ -1,10 +1,10 @@
-"""What a record of a million lines costs those who read it: report, watch, status and resume.
+"""Measures what a metrics.jsonl of a million lines costs report, watch, status and resume.
 
     python -m benchmarks.speed.large_metrics_file [--lines 1000000] [--pairs 3]
 
-The record is a short run's own, its lines repeated with new steps. `hpctrain report`, `watch` and
-`status` are whole processes. Resuming is a process too, beside one that resumes from a thousand
-lines, in turns: what counts is the difference. Memory is a process's largest resident set.
+The file repeats a short run's lines with new step numbers. `hpctrain report`, `watch` and `status`
+are timed as entire processes. So is a resume, alternating with a resume from a thousand lines; the
+difference is reported. Memory is a process's peak resident set size.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ train = {{steps = {STEPS}, device = "cpu"}}
 """
 
 
-def timed(*words: str | Path) -> tuple[float, float]:
-    """Seconds and MB of a command of hpctrain's, which must end well."""
+def timed(*argv: str | Path) -> tuple[float, float]:
+    """Run an hpctrain command; return its seconds and peak MB, or exit if it fails."""
     began = time.perf_counter()
-    command = [sys.executable, "-m", "hpctrain", *map(str, words)]
+    command = [sys.executable, "-m", "hpctrain", *map(str, argv)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     _, status, used = os.wait4(process.pid, 0)
     process.returncode = os.waitstatus_to_exitcode(status)
@@ -44,7 +44,7 @@ def timed(*words: str | Path) -> tuple[float, float]:
 
 
 def lengthen(run: Path, lines: int, last: int | None = None) -> None:
-    """Repeat the lines of a run's steps; steps rise to `lines`, or no further than `last`."""
+    """Repeat a run's step lines to `lines` lines, with step numbers that rise up to `last`."""
     record = run / "metrics.jsonl"
     steps = [line for line in map(json.loads, record.open()) if line["kind"] == "step"]
     with record.open("w") as file:
@@ -55,32 +55,32 @@ def lengthen(run: Path, lines: int, last: int | None = None) -> None:
 
 
 def main() -> None:
-    """Measure and print a table."""
+    """Time each command on the long file, and print a table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--lines", type=int, default=1_000_000)
     parser.add_argument("--pairs", type=int, default=3)
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory() as room:
-        config, run, short, long = (Path(room, name) for name in ("run.toml", "run", "a", "b"))
+    with tempfile.TemporaryDirectory() as work_dir:
+        config, run, short, long = (Path(work_dir, name) for name in ("run.toml", "run", "a", "b"))
         config.write_text(CONFIG)
         timed("train", config, "--out", run)
-        more = ["--set", f"train.steps={2 * STEPS}"]
+        overrides = ["--set", f"train.steps={2 * STEPS}"]
         resumed: dict[Path, list[tuple[float, float]]] = {short: [], long: []}
         for _ in range(args.pairs):
             for copy, lines in ((short, 1000), (long, args.lines)):
                 shutil.copytree(run, copy)
                 lengthen(copy, lines, last=STEPS)
-                resumed[copy].append(timed("train", "--resume", copy, *more))
+                resumed[copy].append(timed("train", "--resume", copy, *overrides))
                 shutil.rmtree(copy)
         lengthen(run, args.lines)
         for command in (["watch", "--once"], ["status"], ["report"]):
             seconds, megabytes = timed(*command, run)
             print(f"{command[0]:8} {seconds:6.2f} s {megabytes:6.0f} MB")
-        least, most = (
+        small, large = (
             [statistics.median(part) for part in zip(*runs, strict=True)]
             for runs in resumed.values()
         )
-        seconds, megabytes = (b - a for a, b in zip(least, most, strict=True))
+        seconds, megabytes = (b - a for a, b in zip(small, large, strict=True))
         print(f"resume   {seconds:6.2f} s {megabytes:6.0f} MB more than with 1,000 lines")
 
 

@@ -1,12 +1,12 @@
-"""What measuring gradient noise costs: time, bytes and memory, `batch.measure` auto against off.
+"""Measures the time, bytes and memory that gradient noise estimation (`batch.measure`) costs.
 
-    python -m benchmarks.speed.noise_measurement_cost --data DIR [--ranks 2] [--steps 120] --out FILE.json
+    python -m benchmarks.speed.noise_measurement_cost --data DIR [--ranks 2] [--out FILE.json]
 
-Per model and batch two jobs under mpirun that differ in `batch.measure` alone. The cost is what
-timers around the added code say (`measure_share` of metrics.jsonl, the median over the second half
-of its lines), as a share of a step; `every` is how many steps apart measured steps are by then.
-Bytes are the run's, the sum over ranks; memory is the largest resident set of any rank. Losses must
-be equal to the last bit: what is measured is not changed.
+For each model and batch size, two mpirun jobs differ only in `batch.measure`, auto or off. The cost
+is the fraction of a step spent in the added code (`measure_share` of metrics.jsonl, the median over
+the second half of the run); `every` is the final interval between measured steps. Bytes are summed
+over ranks; memory is the peak resident set of any rank. The losses must be bitwise identical,
+because measuring must not change training.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import make_parser, python_module, train_command, write_results
 
 MODELS: dict[str, dict[str, Any]] = {
     "cnn": {"config": "configs/fashion-cnn.toml", "set": []},
@@ -32,13 +33,13 @@ MODELS: dict[str, dict[str, Any]] = {
     },
     "gpt": {"config": "configs/shakespeare-gpt.toml", "set": []},
 }
-"""All of at least 0.2 million parameters."""
+"""The benchmarked models, each with at least 0.2 million parameters."""
 LIMITS = {32: 0.02, 128: 0.01}
-"""Samples per rank -> share of a step."""
+"""The allowed fraction of a step's time, by the number of samples per rank."""
 
 
 def run(name: str, per_rank: int, measure: str, args: argparse.Namespace) -> dict[str, Any]:
-    """One job; its metrics and its largest rank."""
+    """Run one training job; return its metrics and the peak memory of its largest rank."""
     model = MODELS[name]
     with tempfile.TemporaryDirectory() as folder:
         settings = [
@@ -50,21 +51,10 @@ def run(name: str, per_rank: int, measure: str, args: argparse.Namespace) -> dic
             f'data.root="{args.data}"',
             'record.progress="none"',
         ]
-        overrides = [word for setting in settings for word in ("--set", setting)]
-        hpctrain = [sys.executable, "-m", "hpctrain", "train", model["config"], *overrides]
-        job = [
-            sys.executable,
-            "-m",
-            "benchmarks.speed.noise_measurement_cost",
-            "--rank",
-            f"{folder}/rss",
-        ]
-        subprocess.run(
-            ["tools/launch", str(args.ranks), "--", *job, *hpctrain, "--out", f"{folder}/run"],
-            check=True,
-            stdout=subprocess.DEVNULL,
-            timeout=1200,
-        )
+        job = python_module("benchmarks.speed.noise_measurement_cost", "--rank", f"{folder}/rss")
+        job += train_command(model["config"], f"{folder}/run", settings)
+        command = ["tools/launch", str(args.ranks), "--", *job]
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=1200)
         text = Path(folder, "run/metrics.jsonl").read_text()
         lines = [json.loads(line) for line in text.splitlines()]
         steps = [line for line in lines if line["kind"] == "step"]
@@ -82,7 +72,7 @@ def run(name: str, per_rank: int, measure: str, args: argparse.Namespace) -> dic
 
 
 def be_rank(report: str, command: list[str]) -> int:
-    """Run one rank and write down the most memory it held."""
+    """Run one rank's command, write its peak resident set size, and return its exit code."""
     code = subprocess.run(command).returncode
     rank = os.environ.get("OMPI_COMM_WORLD_RANK", "0")
     kilobytes = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss
@@ -93,12 +83,11 @@ def be_rank(report: str, command: list[str]) -> int:
 def main() -> None:
     if sys.argv[1:2] == ["--rank"]:
         sys.exit(be_rank(sys.argv[2], sys.argv[3:]))
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--data", required=True)
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--steps", type=int, default=240)
     parser.add_argument("--models", nargs="+", choices=list(MODELS), default=list(MODELS))
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     rows = []
     for name in args.models:
@@ -126,8 +115,7 @@ def main() -> None:
         "settings": {"ranks": args.ranks, "steps": args.steps},
         "rows": rows,
     }
-    if args.out:
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    write_results(args.out, record)
 
 
 if __name__ == "__main__":

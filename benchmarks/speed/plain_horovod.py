@@ -1,6 +1,6 @@
-"""The peer: what people write by hand with `hvd.DistributedOptimizer`.
+"""The baseline of `dense_exchange.py`: a typical script with `hvd.DistributedOptimizer`.
 
-As lean as such scripts get: the data set is one tensor and a batch one indexing operation.
+It is as lean as possible: the data set is one tensor, and a batch is one indexing operation.
 """
 
 from __future__ import annotations
@@ -45,14 +45,9 @@ def main() -> None:
     sampler = DistributedSampler(images, hvd.size(), hvd.rank())
     batch_local = args.batch // hvd.size()
 
-    model = gated_cnn(
-        Spec("classification", (1, 28, 28), "float32", 10),
-        block=args.block,
-        folder=args.folder,
-        job="plain",
-        channels=args.channels,
-        hidden=args.hidden,
-    )
+    spec = Spec("classification", (1, 28, 28), "float32", 10)
+    cnn = {"channels": args.channels, "hidden": args.hidden}
+    model = gated_cnn(spec, block=args.block, folder=args.folder, job="plain", **cnn)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters())
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)

@@ -1,12 +1,12 @@
-"""Does `hpctrain plan` foretell what a step takes, and which method is fastest?
+"""Checks how well `hpctrain plan` predicts step times and the fastest method.
 
-    python -m benchmarks.speed.plan_accuracy [--nodes 1,2,4] [--rates 100mbit,1gbit] [--out FILE.json]
+    python -m benchmarks.speed.plan_accuracy [--nodes 1,2,4] [--rates 100mbit,1gbit] [--out FILE]
 
-On virtual clusters (root; tests/cluster), one rank a node. In each situation, a number of nodes, a
-rate of their links and a size of the model, one job first plans and then trains, so that both see
-the same machine: all ranks plan at the same time, as they will train. The plan measures the link by
-itself. Then every method takes its steps, in two rounds that take turns. The right choice is the
-one with the fastest step, or one that differs from it by no more than rounds of the same method do.
+It runs on virtual clusters (needs root; tests/cluster) with one rank per node. For each number of
+nodes, link rate and model size, one job first plans and then trains, so both see the same machine
+load; all ranks plan at the same time, as they later train. The planner measures the link itself.
+Then every method runs its steps, in two interleaved rounds. A choice is right if it has the fastest
+step, or differs from it by no more than two rounds of one method do.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import make_parser, parse_result, write_results
 
 ROOT = Path(__file__).resolve().parents[2]
 MODELS = {"0.4 M": [512], "3.7 M": [1536, 1536]}
-"""Parameters, and widths of the layers."""
+"""The hidden layer widths of each model, by its number of parameters."""
 METHODS = ("dense", "topk", "leader", "qsparse")
 ROUNDS = 2
 CONFIG = """
@@ -35,7 +36,7 @@ train = {{steps = 1000, threads = 1, device = "cpu"}}
 
 
 def job(config: Path, nodes: int) -> None:
-    """One situation; rank 0 prints what was foretold and what was measured."""
+    """Plan and then time every method; rank 0 prints the predicted and measured step times."""
     from hpctrain.analysis.plan.communication_trace import CallTrace
     from hpctrain.analysis.plan.cost_model import from_measured
     from hpctrain.analysis.plan.planner import METHODS as SETTINGS
@@ -49,8 +50,8 @@ def job(config: Path, nodes: int) -> None:
         comm = world.comm
         network = from_measured(measure(comm), nodes)
         question = Question([nodes], 1)
-        told = forecasts(config, [], question, network, print, comm.barrier)
-        planned = {one.method: one.step_s for one in told}
+        predictions = forecasts(config, [], question, network, print, comm.barrier)
+        planned = {item.method: item.step_s for item in predictions}
         seconds: dict[str, list[float]] = {method: [] for method in METHODS}
         for _ in range(ROUNDS):
             for method in METHODS:
@@ -65,23 +66,24 @@ def job(config: Path, nodes: int) -> None:
     on_all_ranks(body)
 
 
-def judged(found: dict[str, Any]) -> dict[str, Any]:
-    """Errors of the steps' times, and whether the choice was right."""
-    means = {method: statistics.mean(rounds) for method, rounds in found["measured"].items()}
-    chosen = min(found["planned"], key=found["planned"].get)
+def judged(result: dict[str, Any]) -> dict[str, Any]:
+    """Add the relative errors of the predicted step times, and whether the choice was right."""
+    means = {method: statistics.mean(rounds) for method, rounds in result["measured"].items()}
+    chosen = min(result["planned"], key=result["planned"].get)
     fastest = min(means, key=means.get)  # type: ignore[arg-type]
-    noise = max(max(r) / min(r) - 1 for m, r in found["measured"].items() if m in (chosen, fastest))
-    errors = {method: found["planned"][method] / mean - 1 for method, mean in means.items()}
+    noise = max(
+        max(r) / min(r) - 1 for m, r in result["measured"].items() if m in (chosen, fastest)
+    )
+    errors = {method: result["planned"][method] / mean - 1 for method, mean in means.items()}
     right = means[chosen] <= means[fastest] * (1 + noise)
-    return found | {"errors": errors, "chosen": chosen, "fastest": fastest, "right": right}
+    return result | {"errors": errors, "chosen": chosen, "fastest": fastest, "right": right}
 
 
 def main() -> None:
-    """Run all situations, or one of them as a job."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    """Run all combinations of nodes, link rate and model, or one of them as a job."""
+    parser = make_parser(__doc__)
     parser.add_argument("--nodes", default="1,2,4")
     parser.add_argument("--rates", default="100mbit,1gbit")
-    parser.add_argument("--out", type=Path, help="JSON file for the record")
     parser.add_argument("--job", nargs=2, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.job:
@@ -96,19 +98,17 @@ def main() -> None:
                 for model, widths in MODELS.items():
                     config = cluster.plan.path(f"{model.replace(' ', '')}.toml")
                     config.write_text(CONFIG.format(widths=widths))
-                    words = [sys.executable, "-m", "benchmarks.speed.plan_accuracy", "--job"]
-                    text = cluster.run([*words, str(config), str(nodes)], ranks=nodes, per_node=1)
-                    line = next(x for x in text.splitlines() if x.startswith("FOUND "))
-                    where = {"nodes": nodes, "rate": rate, "model": model}
-                    situations.append(where | judged(json.loads(line.removeprefix("FOUND "))))
+                    argv = [sys.executable, "-m", "benchmarks.speed.plan_accuracy", "--job"]
+                    text = cluster.run([*argv, str(config), str(nodes)], ranks=nodes, per_node=1)
+                    setup = {"nodes": nodes, "rate": rate, "model": model}
+                    situations.append(setup | judged(parse_result(text, "FOUND ")))
                     print(json.dumps(situations[-1]), flush=True)
-    errors = [abs(error) for one in situations for error in one["errors"].values()]
-    right = sum(one["right"] for one in situations)
+    errors = [abs(error) for item in situations for error in item["errors"].values()]
+    right = sum(item["right"] for item in situations)
     error = statistics.median(errors)
     print(f"right choice in {right} of {len(situations)}; median error {error:.0%}")
-    if args.out:
-        record = {"machine": describe_machine(), "situations": situations}
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    record = {"machine": describe_machine(), "situations": situations}
+    write_results(args.out, record)
 
 
 if __name__ == "__main__":

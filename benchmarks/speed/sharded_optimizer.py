@@ -1,21 +1,18 @@
-"""An optimiser whose memory is divided over the ranks, beside one that is not: memory and time.
+"""Compares the memory and step time of a sharded (ZeRO stage 1) and an unsharded optimizer.
 
-A stack of linear layers with 1e8 parameters under AdamW, gradients by MPI. Memory is what the
-process grew by from before the model was made: between two steps, and at its highest during one.
-Steps of both kinds take turns in one job; the slowest rank's time counts.
+The model is a stack of linear layers with 1e8 parameters, trained with AdamW over MPI. Memory is
+the growth of the process since before the model was built, between two steps and at its peak during
+one. Steps of both kinds alternate in one job, and the slowest rank's time counts.
 
-    tools/launch 4 -- python -m benchmarks.speed.sharded_optimizer [--width 2048] [--steps 12] [--out FILE.json]
+    tools/launch 4 -- python -m benchmarks.speed.sharded_optimizer [--width 2048] [--out FILE.json]
 """
 
 from __future__ import annotations
 
-import argparse
 import ctypes
 import gc
-import json
 import statistics
 import time
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -23,23 +20,21 @@ import torch
 from torch import nn
 
 from benchmarks.machine import describe_machine
-from hpctrain.exchange import Dense
-from hpctrain.exchange.context import ExchangeContext
-from hpctrain.models.flat import FlatModel
+from benchmarks.speed.harness import build_exchange, make_parser, write_results
 from hpctrain.optimiser import AdamW
 from hpctrain.transport import mpi
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_reducer
 
 LAYERS = 24
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
-"""Of malloc.h."""
+"""Option numbers of `mallopt`, from malloc.h."""
 SAMPLES = 4
+DENSE = {"kind": "dense", "dense_backend": "mpi"}
 KINDS = {"whole": False, "sharded": True}
 
 
 def memory(name: str) -> int:
-    """Bytes of this process: "VmRSS" now, "VmHWM" at most since `forget_peak`."""
+    """Return this process's current ("VmRSS") or peak ("VmHWM") resident memory in bytes."""
     for line in Path("/proc/self/status").read_text().splitlines():
         if line.startswith(f"{name}:"):
             return int(line.split()[1]) * 1024
@@ -51,21 +46,18 @@ def forget_peak() -> None:
 
 
 class Training:
-    """One model with its exchange and optimiser."""
+    """One model with its dense exchange and its optimizer."""
 
     def __init__(self, comm: Communicator, width: int, sharded: bool) -> None:
         torch.manual_seed(0)
         layers = [nn.Linear(width, width, bias=False) for _ in range(LAYERS)]
-        self.flat = FlatModel(nn.Sequential(*layers))
+        model = nn.Sequential(*layers)
         config = AdamW(sharded=sharded)
-        reducers = partial(make_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0)
-        context = ExchangeContext(self.flat, comm, reducers, config)
-        self.exchange = Dense(dense_backend="mpi").build(context)
-        self.optimiser = config.build(self.flat, self.exchange.shard)
+        self.flat, self.exchange, self.optimiser = build_exchange(DENSE, model, comm, config)
         self.inputs = torch.randn(SAMPLES, width)
 
     def step(self) -> float:
-        """Seconds."""
+        """Run one training step, and return its duration in seconds."""
         began = time.perf_counter()
         self.flat.zero_grad()
         self.exchange.arm()
@@ -78,17 +70,16 @@ class Training:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--width", type=int, default=2048)
     parser.add_argument("--steps", type=int, default=12)
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
-    # Freed memory goes back to the system, so that the process's size tells what is in use.
+    # Return freed memory to the system, so that the process size shows what is in use.
     libc = ctypes.CDLL(None)
     libc.mallopt(M_MMAP_THRESHOLD, 1 << 20)
     comm = mpi.start()
     torch.set_num_threads(1)
-    found: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
+    results: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
     for kind, sharded in KINDS.items():
         before = memory("VmRSS")
         training = Training(comm, args.width, sharded)
@@ -98,14 +89,14 @@ def main() -> None:
         forget_peak()
         training.step()
         size = training.flat.n_params
-        found[kind] |= {
+        results[kind] |= {
             "bytes_between_steps": between / size,
             "bytes_at_most": (memory("VmHWM") - before) / size,
         }
         training.exchange.close()
         del training
         gc.collect()
-    # And now as in any run: glibc keeps what is freed and asked for again at every step.
+    # Time with normal settings, under which glibc reuses the memory that each step frees.
     libc.mallopt(M_MMAP_THRESHOLD, 1 << 25)
     libc.mallopt(M_TRIM_THRESHOLD, 1 << 26)
     both = {kind: Training(comm, args.width, sharded) for kind, sharded in KINDS.items()}
@@ -119,21 +110,20 @@ def main() -> None:
                 times[kind].append(float(slowest[0]))
     ratio = statistics.median(b / a for a, b in zip(*times.values(), strict=True))
     for kind in KINDS:
-        found[kind]["step_s"] = statistics.median(times[kind])
+        results[kind]["step_s"] = statistics.median(times[kind])
     if comm.rank == 0:
         record = {
             "machine": describe_machine(),
             "ranks": comm.size,
             "parameters": size,
-            "found": found,
+            "found": results,
             "steps_s": times,
             "sharded_over_whole": ratio,
         }
-        for kind, values in found.items():
+        for kind, values in results.items():
             print(f"{kind:8}", "  ".join(f"{name} {value:.2f}" for name, value in values.items()))
         print(f"sharded over whole, median of pairs of steps: {ratio:.3f}")
-        if args.out:
-            args.out.write_text(json.dumps(record, indent=1) + "\n")
+        write_results(args.out, record)
 
 
 if __name__ == "__main__":

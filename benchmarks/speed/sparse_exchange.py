@@ -1,10 +1,10 @@
-"""One exchange of a gradient, from accumulating to the applied update, sparse beside dense.
+"""Compares the time of one sparse and one dense exchange, from accumulation to the update.
 
-On a virtual cluster (needs root; tests/cluster). Each system is a job of its own; the jobs take
-turns in rounds. Reported per system: the median over rounds of each job's median time of one step
-(the slowest rank's), and the bytes on a node's link.
+It runs on a virtual cluster (needs root; tests/cluster). Each system is a separate job, and the
+jobs alternate in rounds. For each system it reports the median over rounds of each job's median
+step time on the slowest rank, and the bytes on a node's link.
 
-    python -m benchmarks.speed.sparse_exchange [--rate 1gbit] [--rounds 5] [--n 1e7] [--out FILE.json]
+    python -m benchmarks.speed.sparse_exchange [--rate 1gbit] [--rounds 5] [--n 1e7] [--out FILE]
 """
 
 from __future__ import annotations
@@ -19,10 +19,18 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.figures import bars, panels_of, read_record
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import (
+    build_exchange,
+    make_parser,
+    parse_result,
+    python_module,
+    write_results,
+)
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+MODULE = "benchmarks.speed.sparse_exchange"
 REPEATS = 9
 WARM = 2
 LAYER = (500, 500)
@@ -46,32 +54,19 @@ SYSTEMS: dict[str, dict[str, Any]] = DENSE | {
 
 
 def rank_main(system: str, n: int) -> None:
-    """One rank of one job: rank 0 prints its times and link bytes."""
+    """Time one system's exchange on this rank; rank 0 prints the seconds and link bytes."""
     import torch
-    from pydantic import TypeAdapter
     from torch import nn
 
-    from hpctrain.exchange import ExchangeConfig
-    from hpctrain.exchange.context import ExchangeContext
-    from hpctrain.models.flat import FlatModel
     from hpctrain.optimiser import Sgd
-    from hpctrain.optimiser.base import AppliedUpdate
     from hpctrain.transport import mpi
-    from hpctrain.transport.dense_reducer import make_reducer
 
     torch.set_num_threads(1)
     comm = mpi.start()
-    config = TypeAdapter(ExchangeConfig).validate_python(SYSTEMS[system])
     layers = max(1, n // (LAYER[0] * LAYER[1]))
     shape = LAYER if n >= LAYER[0] * LAYER[1] else (1, n)
     module = nn.ParameterList([nn.Parameter(torch.zeros(shape)) for _ in range(layers)])
-    flat = FlatModel(module, config.comes_last)
-
-    def reducers(backend: Any, wire_dtype: Any, names: Any) -> Any:
-        return make_reducer(backend, wire_dtype, names, comm, torch.device("cpu"), 60.0)
-
-    exchange = config.build(ExchangeContext(flat, comm, reducers, Sgd()))
-    optimiser = AppliedUpdate() if exchange.gives == "update" else Sgd().build(flat)
+    flat, exchange, optimiser = build_exchange(SYSTEMS[system], module, comm, Sgd())
     generator = torch.Generator().manual_seed(comm.rank)
     pool = torch.randn(flat.n_params + 999, generator=generator)
     pool *= torch.randn(flat.n_params + 999, generator=generator).exp()
@@ -88,9 +83,9 @@ def rank_main(system: str, n: int) -> None:
         seconds.append(time.perf_counter() - start)
         comm.barrier()
         crossed.append(link_bytes() - before)
-    found = comm.allgather_json([seconds[WARM:], crossed[WARM:]])
+    results = comm.allgather_json([seconds[WARM:], crossed[WARM:]])
     if comm.rank == 0:
-        times, sent = zip(*found, strict=True)
+        times, sent = zip(*results, strict=True)
         result = {
             "seconds": statistics.median(max(step) for step in zip(*times, strict=True)),
             "link_bytes": statistics.median(max(step) for step in zip(*sent, strict=True)),
@@ -103,7 +98,7 @@ def rank_main(system: str, n: int) -> None:
 
 
 def link_bytes() -> int:
-    """Bytes sent so far by this node's link; 0 outside a virtual node."""
+    """Return the bytes sent so far on this node's link; 0 outside a virtual node."""
     for line in Path("/proc/net/dev").read_text().splitlines():
         name, _, numbers = line.partition(":")
         if name.strip() == "eth0":
@@ -115,41 +110,30 @@ def measure(args: argparse.Namespace) -> dict[str, Any]:
     from tests.cluster.cluster import Cluster
 
     systems = [name for name in SYSTEMS if not args.only or name in args.only]
-    found: dict[str, list[dict[str, Any]]] = {system: [] for system in systems}
+    results: dict[str, list[dict[str, Any]]] = {system: [] for system in systems}
+    layout = {"ranks": args.nodes * args.per_node, "per_node": args.per_node}
     with Cluster.up(args.nodes, args.rate) as cluster:
         links = [str(link) for link in cluster.links]
-        for turn in range(args.rounds):
-            for system in systems[:: 1 if turn % 2 == 0 else -1]:
-                command = [
-                    sys.executable,
-                    "-m",
-                    "benchmarks.speed.sparse_exchange",
-                    "--rank",
-                    system,
-                ]
-                output = cluster.run(
-                    [*command, "--n", str(args.n)],
-                    ranks=args.nodes * args.per_node,
-                    per_node=args.per_node,
-                    extra={"PYTHONPATH": "."},
-                )
-                line = next(row for row in output.splitlines() if row.startswith("RESULT "))
-                found[system].append(json.loads(line.removeprefix("RESULT ")))
-                print(f"round {turn + 1}: {system}: {line}", file=sys.stderr, flush=True)
+        for round_index in range(args.rounds):
+            for system in systems[:: 1 if round_index % 2 == 0 else -1]:
+                command = python_module(MODULE, "--rank", system, "--n", args.n)
+                output = cluster.run(command, **layout, extra={"PYTHONPATH": "."})
+                results[system].append(result := parse_result(output))
+                print(f"round {round_index + 1}: {system}: {result}", file=sys.stderr, flush=True)
     return {
         "nodes": args.nodes, "per_node": args.per_node, "rate": args.rate, "rounds": args.rounds,
         "repeats": REPEATS, "n": args.n, "links": links, "machine": describe_machine(),
         "systems": {name: SYSTEMS[name] for name in systems},
-        "runs": found,
+        "runs": results,
         "median_s": {
             name: statistics.median(run["seconds"] for run in runs)
-            for name, runs in found.items()
+            for name, runs in results.items()
         },
         "link_bytes": {
             name: statistics.median(run["link_bytes"] for run in runs)
-            for name, runs in found.items()
+            for name, runs in results.items()
         },
-        "formula_bytes": {name: runs[0]["formula"] for name, runs in found.items()},
+        "formula_bytes": {name: runs[0]["formula"] for name, runs in results.items()},
     }  # fmt: skip
 
 
@@ -166,7 +150,7 @@ def table(record: dict[str, Any]) -> str:
 
 
 def draw(results: Path) -> Figure:
-    """Time of a step's exchange on two kinds of links."""
+    """Plot the time of one exchange at two link rates."""
     rates = ("1gbit", "100mbit")
     records = [read_record(results / f"sparse_exchange_{rate}.json") for rate in rates]
     title = "Accumulate, exchange and apply: 4 nodes x 1 rank, 1e7 parameters, 1 % per node"
@@ -184,22 +168,20 @@ def draw(results: Path) -> Figure:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--per-node", type=int, default=1)
     parser.add_argument("--rate", default="1gbit")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--n", type=lambda text: int(float(text)), default=10_000_000)
     parser.add_argument("--only", nargs="+")
-    parser.add_argument("--out", type=Path)
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rank:
         rank_main(args.rank, args.n)
         return
     record = measure(args)
-    if args.out:
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    write_results(args.out, record)
     print(table(record))
 
 

@@ -1,9 +1,8 @@
-"""A model wrapper that lets two trainers take turns, block by block, and times each block.
+"""A model wrapper that times blocks of training steps and pauses, so that jobs can alternate.
 
-Both trainers get the same wrapped model, so both are measured at the same place: the start of a
-forward pass. At the end of a block the rank tells the driver over a named pipe and waits for leave
-to go on; the driver freezes the other job meanwhile (SIGSTOP), so its background threads cost
-nothing.
+All jobs use the same wrapper, so all are timed at the same point: the start of a forward pass.
+After each block, a rank reports to the driver over a named pipe and waits to be released. The
+driver freezes the other jobs meanwhile (SIGSTOP), so their background threads use no CPU.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from hpctrain.models import Cnn
 
 
 class Gate(nn.Module):
-    """Calls `inner`; every `block` training passes reports the block's seconds and waits."""
+    """Wraps a model; after every `block` training passes it reports their time and pauses."""
 
     def __init__(self, inner: nn.Module, block: int, folder: str, job: str) -> None:
         super().__init__()
@@ -32,7 +31,7 @@ class Gate(nn.Module):
         self._base = os.path.join(folder, f"{job}.{rank}")
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """The inner model's output; a training pass may wait for the driver first."""
+        """Return the inner model's output; at the end of a block, first wait for the driver."""
         if self.training:
             if self._passes % self._block == 0:
                 self._turn()
@@ -49,12 +48,12 @@ class Gate(nn.Module):
         }
         with open(f"{self._base}.out", "w") as out:
             out.write(json.dumps(report) + "\n")
-        with open(f"{self._base}.in") as leave:
-            if leave.readline().strip() != "go":
+        with open(f"{self._base}.in") as commands:
+            if commands.readline().strip() != "go":
                 os._exit(0)
         self._began = time.perf_counter()
 
 
 def gated_cnn(spec: Spec, *, block: int, folder: str, job: str, **cnn: Any) -> Gate:
-    """hpctrain's CNN behind a gate; a `model.kind = "benchmarks.speed.step_timer:gated_cnn"`."""
+    """Build hpctrain's CNN inside a `BlockTimer`; for use as `model.kind`."""
     return Gate(Cnn(kind="cnn", **cnn).build(spec), block, folder, job)

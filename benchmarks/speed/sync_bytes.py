@@ -1,18 +1,15 @@
-"""What every rule of [[sync]] sends over the links of a virtual cluster, beside its formula.
+"""Measures the bytes that each [[sync]] method sends between nodes, and compares with formulas.
 
     python -m benchmarks.speed.sync_bytes [--nodes 4] [--per-node 1] [--out FILE.json]
 
-The kernel's counters of all nodes' links are read around two trainings that differ in their number
-of meetings only, so that start, evaluation and end cancel: what remains is divided by the number of
-meetings. The allowance beside the formula is 8 % for packets' headers and 64 kB for elections and
-control messages. Needs root (tests/cluster) and the Fashion-MNIST files.
+The kernel's link counters of all nodes are read around two trainings that differ only in their
+number of synchronization rounds, so start-up, evaluation and shutdown cancel. The difference is
+divided by the number of rounds. The allowance above the formula is 8 % for packet headers and 64 kB
+for leader elections and control messages. It needs root (tests/cluster) and Fashion-MNIST.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
-import sys
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import make_parser, train_command, write_results
 from hpctrain.config.loader import from_mapping
 from hpctrain.config.toml_write import to_toml
 from hpctrain.data.spec import Spec
@@ -31,7 +29,7 @@ if TYPE_CHECKING:
 EVERY = 4
 MEETINGS = (2, 10)
 DENSITY = 0.1
-"""Of qsparse, whose entries take 4 bytes as those of the vector do."""
+"""The density of qsparse, whose elements take 4 bytes each, like those of a dense vector."""
 HEADERS, CONTROL_BYTES = 1.08, 64_000
 MODEL = Cnn(channels=[32, 64], hidden=1000)
 NONE = {"kind": "none"}
@@ -40,21 +38,21 @@ NODES = {"kind": "dense", "dense_backend": "mpi", "scope": "node"}
 
 @dataclass(frozen=True)
 class Case:
-    """A rule, and what a meeting of it sends between n nodes of r ranks."""
+    """A synchronization method, and the formula for its traffic on n nodes of r ranks."""
 
     rules: tuple[dict[str, Any], ...]
     vectors: Callable[[int, int], float]
-    """(n, r) -> vectors that cross in one meeting, all together."""
+    """Maps (n, r) to the total number of parameter vectors sent between nodes per round."""
     exchange: dict[str, Any]
 
 
 def once(n: int, r: int) -> float:
-    """Down a chain of nodes."""
+    """Return the vectors that a broadcast along a chain of n nodes sends."""
     return n - 1
 
 
 def twice(n: int, r: int) -> float:
-    """Around a ring of nodes: parts to be summed, then sums."""
+    """Return the vectors that a ring all-reduce over n nodes sends."""
     return 2 * (n - 1)
 
 
@@ -65,10 +63,7 @@ def rule(kind: str, vectors: Callable[[int, int], float], **keys: Any) -> Case:
 CASES = {
     "leader": rule("leader", once),
     "leader in nodes, then of all": Case(
-        (
-            {"kind": "leader", "scope": "node", "every": 1},
-            {"kind": "leader", "every": EVERY},
-        ),
+        ({"kind": "leader", "scope": "node", "every": 1}, {"kind": "leader", "every": EVERY}),
         once,
         NONE,
     ),
@@ -86,8 +81,8 @@ CASES = {
 }
 
 
-def sent(case: Case, meetings: int, cluster: Cluster, folder: Path, per_node: int) -> int:
-    """Bytes that left all nodes during one training."""
+def sent(case: Case, rounds: int, cluster: Cluster, folder: Path, per_node: int) -> int:
+    """Run one training, and return the bytes that all nodes sent during it."""
     ranks = cluster.plan.nodes * per_node
     tree = {
         "data": {"kind": "idx", "folder": "fashion-mnist", "limit_test": 100},
@@ -96,7 +91,7 @@ def sent(case: Case, meetings: int, cluster: Cluster, folder: Path, per_node: in
         "batch": {"batch_global": 4 * ranks},
         "exchange": case.exchange,
         "sync": list(case.rules),
-        "train": {"steps": EVERY * meetings, "threads": 1},
+        "train": {"steps": EVERY * rounds, "threads": 1},
         "evaluate": {"every_epochs": 0.0, "replicas": "never"},
         "checkpoint": {"at_end": False},
         "record": {"progress": "none"},
@@ -104,9 +99,9 @@ def sent(case: Case, meetings: int, cluster: Cluster, folder: Path, per_node: in
     with tempfile.TemporaryDirectory(dir=folder) as name:
         config = Path(name) / "bytes.toml"
         config.write_text(to_toml(from_mapping(tree).run))
-        words = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", f"{name}/run"]
+        argv = train_command(config, f"{name}/run")
         before = total(cluster)
-        command = cluster.mpirun(words, ranks, per_node)
+        command = cluster.mpirun(argv, ranks, per_node)
         with open(Path(name) / "log", "w+") as log:
             extra = {"PYTHONPATH": ".", "OMP_NUM_THREADS": "1"}
             process = cluster.start(command, extra=extra, stdout=log, stderr=log)
@@ -117,22 +112,21 @@ def sent(case: Case, meetings: int, cluster: Cluster, folder: Path, per_node: in
 
 
 def total(cluster: Cluster) -> int:
-    """Bytes that all nodes have sent so far."""
+    """Return the bytes that all nodes have sent so far."""
     return sum(out for out, _ in cluster.link_bytes().values())
 
 
 def main() -> None:
-    """Measure all rules, print them beside their formulas, and write the record."""
+    """Measure all methods, print them next to their formulas, and write the results."""
     from tests.cluster.cluster import Cluster
 
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--per-node", type=int, default=1)
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     parameters = MODEL.build(Spec("classification", (1, 28, 28), "float32", 10)).parameters()
     vector_bytes = 4 * sum(parameter.numel() for parameter in parameters)
-    found: dict[str, Any] = {}
+    results: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         folder = Path(name)
         with Cluster.up(args.nodes, "1gbit", shared=(folder,)) as cluster:
@@ -140,30 +134,29 @@ def main() -> None:
                 few, many = (
                     sent(case, number, cluster, folder, args.per_node) for number in MEETINGS
                 )
-                each = (many - few) / (MEETINGS[1] - MEETINGS[0])
+                per_round = (many - few) / (MEETINGS[1] - MEETINGS[0])
                 formula = case.vectors(args.nodes, args.per_node) * vector_bytes
                 allowed = HEADERS * formula + CONTROL_BYTES
-                found[title] = {
+                results[title] = {
                     "formula_bytes": formula,
-                    "link_bytes": each,
+                    "link_bytes": per_round,
                     "allowed_bytes": allowed,
                 }
                 print(
-                    f"{title:34} {each / 1e6:8.3f} MB a meeting, formula {formula / 1e6:8.3f}: "
-                    f"{each / formula:.3f} ({'within' if each <= allowed else 'OVER'})",
+                    f"{title:34} {per_round / 1e6:8.3f} MB/round, formula {formula / 1e6:8.3f}: "
+                    f"{per_round / formula:.3f} ({'within' if per_round <= allowed else 'OVER'})",
                     flush=True,
                 )
-    if args.out:
-        record = {
-            "nodes": args.nodes,
-            "per_node": args.per_node,
-            "vector_bytes": vector_bytes,
-            "every": EVERY,
-            "meetings": MEETINGS,
-            "rules": found,
-            "machine": describe_machine(),
-        }
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    record = {
+        "nodes": args.nodes,
+        "per_node": args.per_node,
+        "vector_bytes": vector_bytes,
+        "every": EVERY,
+        "meetings": MEETINGS,
+        "rules": results,
+        "machine": describe_machine(),
+    }
+    write_results(args.out, record)
 
 
 if __name__ == "__main__":

@@ -1,15 +1,14 @@
-"""Accumulate, sample, select, gather and trim: how long against an in-place `r += g`.
+"""Times error-feedback accumulation plus top-k selection, relative to an in-place `r += g`.
 
-One core. Peers: torch.topk of the magnitudes, numpy's argpartition, and the sampled threshold of
-DGC as its authors write it in torch (compare, nonzero, gather), all with the accumulation.
+It uses one core. The baselines, all including the accumulation, are torch.topk of the magnitudes,
+NumPy's argpartition, and DGC's sampled threshold as its authors wrote it in torch (compare,
+nonzero, gather).
 
     python -m benchmarks.speed.topk_selection [--repeats 9] [--out FILE.json]
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import statistics
 import tempfile
 import time
@@ -23,6 +22,7 @@ import torch
 
 from benchmarks.figures import bars, panels_of, read_record
 from benchmarks.machine import describe_machine
+from benchmarks.speed.harness import make_parser, write_results
 from hpctrain.compress.error_feedback import Feedback, LocalRule
 from hpctrain.compress.topk_select import Selector
 
@@ -34,7 +34,7 @@ DENSITIES = (0.01, 0.001)
 
 
 def heavy_tailed(n: int, seed: int) -> np.ndarray:
-    """Gradients look like this: normal values whose scale is log-normal."""
+    """Return gradient-like values: normal numbers with a log-normal scale."""
     rng = np.random.default_rng(seed)
     values = rng.standard_normal(n, dtype=np.float32)
     values *= np.exp(rng.standard_normal(n, dtype=np.float32))
@@ -93,15 +93,15 @@ def measure(n: int, density: float, repeats: int) -> dict[str, float]:
         "numpy.argpartition": argpartition,
         "DGC sample, torch": dgc,
     }
-    found: dict[str, list[float]] = {name: [] for name in runs}
+    timings: dict[str, list[float]] = {name: [] for name in runs}
     for _ in range(3):
         for name, run in runs.items():
-            found[name].append(median_s(run, refill, repeats if n < 2e7 else repeats // 2))
-    return {name: statistics.median(seconds) for name, seconds in found.items()}
+            timings[name].append(median_s(run, refill, repeats if n < 2e7 else repeats // 2))
+    return {name: statistics.median(seconds) for name, seconds in timings.items()}
 
 
 def count_in_training(steps: int) -> dict[str, int]:
-    """Steps of a training in which every pick had min(k, non-zeros) entries; and all picks."""
+    """Count a training's top-k selections, and those with exactly min(k, non-zeros) elements."""
     from hpctrain.config.loader import load
     from hpctrain.trainer.builder import Options, World
     from hpctrain.trainer.entrypoint import run_on
@@ -110,19 +110,14 @@ def count_in_training(steps: int) -> dict[str, int]:
     counts = {"steps": steps, "picks": 0, "exact": 0}
     pick = Selector.pick
 
-    def counted(self: Selector, x_N: np.ndarray, k: int, **how: Any) -> Any:
-        picked = pick(self, x_N, k, **how)
+    def counted(self: Selector, x_N: np.ndarray, k: int, **options: Any) -> Any:
+        picked = pick(self, x_N, k, **options)
         counts["picks"] += 1
         counts["exact"] += len(picked.indices_K) == min(k, np.count_nonzero(x_N))
         return picked
 
-    loaded = load(
-        None,
-        [
-            f"train.steps={steps}", "record.progress=none", "exchange.kind=topk",
-            "exchange.algorithm=gather", "exchange.density=0.01", "exchange.dense_below=1000",
-        ],
-    )  # fmt: skip
+    exchange = 'exchange={kind = "topk", algorithm = "gather", density = 0.01, dense_below = 1000}'
+    loaded = load(None, [f"train.steps={steps}", "record.progress=none", exchange])
     Selector.pick = counted  # type: ignore[method-assign]
     try:
         with tempfile.TemporaryDirectory() as folder:
@@ -134,57 +129,50 @@ def count_in_training(steps: int) -> dict[str, int]:
 
 
 def draw(results: Path) -> Figure:
-    """Time of accumulate and select over that of an in-place addition."""
+    """Plot the time of accumulation and selection relative to an in-place addition."""
     seconds = read_record(results / "selection.json")["seconds"]
     title = "Accumulate and select: time over an in-place r += g, one core"
     figure, panels = panels_of(2, len(seconds) // 2, (10, 4.6), title, sharex=True, sharey=True)
     columns = len(seconds) // 2
-    for place, (case, found) in enumerate(seconds.items()):
+    for place, (case, timings) in enumerate(seconds.items()):
         n, density = (float(text) for text in case.split(", "))
         # Sizes are columns, densities rows.
         panel = panels[place % 2 * columns + place // 2]
         panel.set_xscale("log")
         panel.set_xlim(1.0, 120.0)
-        floor = found["r += g"]
-        peers = {name: [s / floor] for name, s in found.items() if name != "r += g"}
+        floor = timings["r += g"]
+        peers = {name: [s / floor] for name, s in timings.items() if name != "r += g"}
         bars(panel, peers, "{:.1f}".format)
         panel.set_title(f"{n:.3g} entries, {density:.1%} kept", fontsize=10)
     return figure
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--repeats", type=int, default=9)
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     torch.set_num_threads(1)
     results: dict[str, Any] = {}
     rows = []
     for n in SIZES:
         for density in DENSITIES:
-            found = measure(n, density, args.repeats)
-            results[f"{n}, {density}"] = found
-            floor = found["r += g"]
+            timings = measure(n, density, args.repeats)
+            results[f"{n}, {density}"] = timings
+            floor = timings["r += g"]
             cells = [f"{n:,}", f"{density:.1%}", f"{1e3 * floor:.2f} ms"]
             cells += [
                 f"{1e3 * seconds:.2f} ms, {seconds / floor:.1f}x"
-                for name, seconds in found.items()
+                for name, seconds in timings.items()
                 if name != "r += g"
             ]
             if not rows:
-                rows += [f"| n | density | {' | '.join(found)} |", "|---" * len(cells) + "|"]
+                rows += [f"| n | density | {' | '.join(timings)} |", "|---" * len(cells) + "|"]
             rows.append(f"| {' | '.join(cells)} |")
             print(rows[-1], flush=True)
     counted = count_in_training(1000)
     print(f"exact counts in training: {counted}")
-    record = {
-        "machine": describe_machine(),
-        "threads": 1,
-        "seconds": results,
-        "training": counted,
-    }
-    if args.out:
-        args.out.write_text(json.dumps(record, indent=1) + "\n")
+    record = {"machine": describe_machine(), "threads": 1, "seconds": results, "training": counted}
+    write_results(args.out, record)
     print("\n".join(rows))
 
 

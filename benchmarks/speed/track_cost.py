@@ -1,13 +1,13 @@
-"""What `track` costs a DDP script: time per step, the pause of a save, and host memory.
+"""Measures the overhead of `track` in a DDP script: step time, checkpoint pause and host memory.
 
     tools/launch 2 -- hpctrain run --ddp benchmarks/speed/track_cost.py step [--width 1024]
     tools/launch 2 -- hpctrain run --ddp --out FOLDER benchmarks/speed/track_cost.py save
 
 `step` alternates blocks of steps with and without `track` in one process, on the same model, and
-prints the median ratio of neighbouring blocks. `save` trains 100 M parameters with AdamW and saves
-every few steps. It prints the median pause of a save and each rank's peak memory; start it a second
-time with the same folder and `--epochs 2` to measure a resume. It uses only what release 0.2.0 has,
-so that the two can be compared.
+prints the median ratio of adjacent blocks. `save` trains 100 M parameters with AdamW and
+checkpoints every few steps. It prints the median pause per checkpoint and each rank's peak memory;
+run it again with the same folder and `--epochs 2` to measure a resume. It uses only the API of
+release 0.2.0, so that the releases can be compared.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def step(width: int, blocks: int) -> str:
 
 
 def save(epochs: int) -> str:
-    """Measure the pause of a save and the peak memory of each rank."""
+    """Measure the pause of a checkpoint and the peak memory of each rank."""
     model, optimizer, loader = build(2048, 24, 2, 24)
     pauses_s: list[float] = []
     with hpctrain.track(model, optimizer, loader=loader, every=1, keep=1) as track:

@@ -1,0 +1,77 @@
+"""Helpers that the speed benchmarks share: command line, result files and job control."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import subprocess
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+
+def make_parser(doc: str | None) -> argparse.ArgumentParser:
+    """Return an argument parser with `--out`, described by the first line of a docstring."""
+    parser = argparse.ArgumentParser(description=(doc or "").partition("\n")[0])
+    parser.add_argument("--out", type=Path, help="JSON file for the results")
+    return parser
+
+
+def write_results(out: Path | None, results: object, indent: int | None = 1) -> None:
+    """Write the results as JSON to `out`, unless that is None."""
+    if out:
+        out.write_text(json.dumps(results, indent=indent) + "\n")
+
+
+def parse_result(output: str, prefix: str = "RESULT ") -> Any:
+    """Return the JSON value on the first line of a job's output that starts with `prefix`."""
+    line = next(row for row in output.splitlines() if row.startswith(prefix))
+    return json.loads(line.removeprefix(prefix))
+
+
+def stop_after(job: subprocess.Popen[bytes], seconds: float, run: Path, log: IO[str]) -> None:
+    """Let a training job run for `seconds`, then stop it; raise with its log if it failed."""
+    from hpctrain.errors import EXIT_STOPPED
+
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        job.wait(seconds)
+    (run / "STOP").touch()
+    if job.wait() != EXIT_STOPPED:
+        log.seek(0)
+        raise RuntimeError(f"code {job.returncode}\n{log.read()[-4000:]}")
+
+
+def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -> tuple[Any, ...]:
+    """Return a module's flat model, the exchange of an [exchange] section, and its optimizer.
+
+    Collective. torch is imported only here, so that a benchmark's driver process stays small.
+    """
+    import torch
+    from pydantic import TypeAdapter
+
+    from hpctrain.exchange import ExchangeConfig
+    from hpctrain.exchange.context import ExchangeContext
+    from hpctrain.models.flat import FlatModel
+    from hpctrain.optimiser.base import AppliedUpdate
+    from hpctrain.transport.dense_reducer import make_reducer
+
+    config = TypeAdapter(ExchangeConfig).validate_python(section)
+    flat = FlatModel(module, config.comes_last)
+    reducers = partial(make_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0)
+    exchange = config.build(ExchangeContext(flat, comm, reducers, rule))
+    applied = exchange.gives == "update"
+    return flat, exchange, AppliedUpdate() if applied else rule.build(flat, exchange.shard)
+
+
+def python_module(name: str, *args: object) -> list[str]:
+    """Return the command line that runs a module with this interpreter."""
+    return [sys.executable, "-m", name, *map(str, args)]
+
+
+def train_command(config: object, out: object, settings: Sequence[str] = ()) -> list[str]:
+    """Return the command line of `hpctrain train`, with a `--set` for each setting."""
+    overrides = [part for setting in settings for part in ("--set", setting)]
+    return python_module("hpctrain", "train", config, *overrides, "--out", out)
