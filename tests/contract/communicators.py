@@ -1,6 +1,7 @@
-"""What every `Communicator` must do, written once: functions of a communicator that assert.
+"""The `Communicator` contract, as assertion functions of a communicator.
 
-`tests/unit/transport/test_threads.py` runs them on threads, `tests/ranks/test_communicator.py` under mpirun.
+`tests/unit/transport/test_threads.py` runs them on threads, and `tests/ranks/test_communicator.py`
+under mpirun.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ LENGTHS = (0, 1, 3, 1000, 300_001)
 
 
 def agrees(comm: Communicator, data: bytes) -> bool:
-    """Whether all ranks hold the same bytes."""
+    """Return True if all ranks hold the same bytes."""
     return len(set(comm.allgather_bytes(data))) == 1
 
 
@@ -31,10 +32,10 @@ def sent(comm: Communicator) -> tuple[int, int]:
 def sums_are_exact_for_every_dtype_and_length(comm: Communicator) -> None:
     for dtype in DTYPES:
         for length in LENGTHS:
-            mine = (np.arange(length) % 7 + comm.rank).astype(dtype)
-            comm.allreduce(mine)
+            local = (np.arange(length) % 7 + comm.rank).astype(dtype)
+            comm.allreduce(local)
             expected = (np.arange(length) % 7) * comm.size + sum(range(comm.size))
-            np.testing.assert_array_equal(mine, expected.astype(dtype))
+            np.testing.assert_array_equal(local, expected.astype(dtype))
 
 
 def maxima_and_minima(comm: Communicator) -> None:
@@ -107,14 +108,14 @@ def empty_payloads_are_legal(comm: Communicator) -> None:
 
 def parts_of_sums_go_to_their_ranks_and_back(comm: Communicator) -> None:
     for n in (0, 1, 5, 1000, 4097):
-        mine = np.arange(n, dtype=np.float64) * (comm.rank + 1)
-        comm.reduce_scatter(mine)
+        local = np.arange(n, dtype=np.float64) * (comm.rank + 1)
+        comm.reduce_scatter(local)
         start, stop = shard_bounds(n, comm.rank, comm.size)
         expected = np.arange(n) * comm.size * (comm.size + 1) / 2
-        assert np.array_equal(mine[start:stop], expected[start:stop])
-        mine[:start] = mine[stop:] = np.nan
-        comm.allgather(mine)
-        assert np.array_equal(mine, expected)
+        assert np.array_equal(local[start:stop], expected[start:stop])
+        local[:start] = local[stop:] = np.nan
+        comm.allgather(local)
+        assert np.array_equal(local, expected)
 
 
 def gathered_bytes_may_differ_in_length(comm: Communicator) -> None:
@@ -124,10 +125,10 @@ def gathered_bytes_may_differ_in_length(comm: Communicator) -> None:
 
 
 def values_arrive_as_json_brings_them(comm: Communicator) -> None:
-    own = {"rank": comm.rank, "pair": (1.5, None), "text": "é" * 100 * comm.rank}
-    said = comm.allgather_json(own)
-    assert [one["rank"] for one in said] == list(range(comm.size))
-    assert said[comm.rank] == own | {"pair": [1.5, None]}
+    local_value = {"rank": comm.rank, "pair": (1.5, None), "text": "é" * 100 * comm.rank}
+    gathered = comm.allgather_json(local_value)
+    assert [item["rank"] for item in gathered] == list(range(comm.size))
+    assert gathered[comm.rank] == local_value | {"pair": [1.5, None]}
     for root in range(comm.size):
         assert comm.broadcast_json([comm.rank, "told"], root) == [root, "told"]
     assert comm.broadcast_json({0} if comm.rank else 0) == 0, "others may hold anything"
@@ -236,14 +237,14 @@ def groups_follow_the_order_that_all_know(comm: Communicator) -> None:
 def a_duplicate_has_messages_of_its_own(comm: Communicator) -> None:
     twin = comm.duplicate()
     assert (twin.rank, twin.size, twin.topology) == (comm.rank, comm.size, comm.topology)
-    found = np.empty((2, 1))
+    received = np.empty((2, 1))
     other = comm.size - 1 - comm.rank
     sent = [comm.isend(np.array([1.0]), other), twin.isend(np.array([2.0]), other)]
     for place in (1, 0):  # not in the order of sending
-        (comm, twin)[place].irecv(found[place], other).wait()
+        (comm, twin)[place].irecv(received[place], other).wait()
     for handle in sent:
         handle.wait()
-    assert found.tolist() == [[1.0], [2.0]]
+    assert received.tolist() == [[1.0], [2.0]]
 
 
 def node_and_cross_follow_the_topology(comm: Communicator) -> None:
@@ -346,11 +347,11 @@ def the_ledger_holds_the_stated_formulas(comm: Communicator) -> None:
     assert spent(lambda: comm.iallgather(buffer, gathered).wait()) == (
         (around, 0) if inside else (0, around)
     )
-    mates = len(topology.ranks_on(topology.node_of[rank])) - 1
+    peers = len(topology.ranks_on(topology.node_of[rank])) - 1
     slices = np.zeros(10 * size, np.float32)
     assert spent(lambda: comm.ialltoall(slices, slices.copy()).wait()) == (
-        40 * mates,
-        40 * (size - 1 - mates),
+        40 * peers,
+        40 * (size - 1 - peers),
     )
     parts = [10 * other for other in range(size)]
     passed = sum(parts) - parts[right] + 8 * (size - 1)

@@ -1,4 +1,4 @@
-"""`pytest tests/contract --own mine:Vote`: whether a method of your own keeps the contract."""
+"""pytest options for checking a user-defined method: `pytest tests/contract --own mine:Vote`."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ for name in ("rig", "exchanges", "rules", "policies", "regularisers", "own"):
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--own", metavar="MODULE:CLASS", help="the table of your method")
+    parser.addoption("--own", metavar="MODULE:CLASS", help="your method's configuration class")
     parser.addoption("--keys", default="", help="its keys, such as 'strength = 0.1, every = 4'")

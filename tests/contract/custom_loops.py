@@ -1,7 +1,8 @@
-"""Loops as people write them: on several ranks they end where one process with all data ends.
+"""Typical custom training loops, which must match one process on all data when distributed.
 
-Each loop is written once, and gets a function `join_in` that does nothing or is `attach`.
-`tests/unit/custom_loop/test_custom_loop.py` runs them on threads, `tests/ranks/test_custom_loop_mpi.py` under mpirun.
+Each loop is written once, and takes a function `distribute` that is either `attach` or a no-op.
+`tests/unit/custom_loop/test_custom_loop.py` runs them on threads, and
+`tests/ranks/test_custom_loop_mpi.py` under mpirun.
 """
 
 from __future__ import annotations
@@ -28,22 +29,22 @@ def net(seed: int = 0, last: int = 1) -> nn.Sequential:
     return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, last))
 
 
-def batch(step: int, mine: slice) -> tuple[Tensor, Tensor]:
+def batch(step: int, rows: slice) -> tuple[Tensor, Tensor]:
     generator = torch.Generator().manual_seed(step)
     inputs = torch.randn(N, 4, generator=generator, dtype=torch.float64)
-    return inputs[mine], 5 * inputs.sin().sum(1, keepdim=True)[mine]
+    return inputs[rows], 5 * inputs.sin().sum(1, keepdim=True)[rows]
 
 
 def square(out: Tensor, target: Tensor) -> Tensor:
     return (out - target).square().mean()
 
 
-def clipping(mine: slice, join_in: Attach) -> list[nn.Module]:
+def clipping(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(8):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         optimizer.zero_grad(set_to_none=step % 2 == 0)
         square(model(inputs), targets).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
@@ -51,11 +52,11 @@ def clipping(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def by_hand(mine: slice, join_in: Attach) -> list[nn.Module]:
+def by_hand(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net().double()
-    join_in(model)
+    distribute(model)
     for step in range(5):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         model.zero_grad()
         square(model(inputs), targets).backward()
         for parameter in model.parameters():
@@ -63,12 +64,12 @@ def by_hand(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def several_passes(mine: slice, join_in: Attach) -> list[nn.Module]:
+def several_passes(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net(last=2).double()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(6):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         out = model(inputs)
         square(out[:, :1], targets).backward(retain_graph=True)
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -79,15 +80,15 @@ def several_passes(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def scaler(mine: slice, join_in: Attach, fused: bool = False) -> list[nn.Module]:
+def scaler(rows: slice, distribute: Attach, fused: bool = False) -> list[nn.Module]:
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, fused=fused)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=3)
     for step in range(10):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         loss = square(model(inputs.float()), targets.float())
-        if step == 4 and mine.start == 0:
+        if step == 4 and rows.start == 0:
             loss = loss * torch.inf
         scaler.scale(loss).backward()
         scaler.unscale_(optimizer)
@@ -99,43 +100,43 @@ def scaler(mine: slice, join_in: Attach, fused: bool = False) -> list[nn.Module]
     return [model]
 
 
-def fused_scaler(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """It is stepped after an overflow too, and leaves the update out by itself."""
-    return scaler(mine, join_in, fused=True)
+def fused_scaler(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """A fused optimizer is stepped even after an overflow, and skips the update itself."""
+    return scaler(rows, distribute, fused=True)
 
 
-def two_players(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """DCGAN's loop: what the generator's pass leaves in the discriminator is thrown away."""
+def two_players(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """DCGAN's loop, which discards the discriminator's gradient from the generator's pass."""
     make, judge = net(1, last=4).double(), net(2).double()
     of_make = torch.optim.Adam(make.parameters(), lr=0.01)
     of_judge = torch.optim.Adam(judge.parameters(), lr=0.01)
-    join_in(make, of_make)
-    join_in(judge, of_judge)
-    says = nn.BCEWithLogitsLoss()
+    distribute(make, of_make)
+    distribute(judge, of_judge)
+    logits = nn.BCEWithLogitsLoss()
     for step in range(6):
-        real, _ = batch(step, mine)
-        noise, _ = batch(100 + step, mine)
-        one, zero = torch.ones(len(real), 1).double(), torch.zeros(len(real), 1).double()
+        real, _ = batch(step, rows)
+        noise, _ = batch(100 + step, rows)
+        item, zero = torch.ones(len(real), 1).double(), torch.zeros(len(real), 1).double()
         judge.zero_grad()
-        says(judge(real + 2), one).backward()
+        logits(judge(real + 2), item).backward()
         fake = make(noise)
-        says(judge(fake.detach()), zero).backward()
+        logits(judge(fake.detach()), zero).backward()
         of_judge.step()
         make.zero_grad()
-        says(judge(fake), one).backward()
+        logits(judge(fake), item).backward()
         of_make.step()
     return [make, judge]
 
 
-def two_optimizers(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """One for the matrices and one for the rest, each with its schedule."""
+def two_optimizers(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """One optimizer for the matrices and one for the rest, each with its own schedule."""
     model = net().double()
     sgd = torch.optim.SGD([p for p in model.parameters() if p.dim() == 2], lr=0.1, momentum=0.9)
     adamw = torch.optim.AdamW([p for p in model.parameters() if p.dim() == 1], lr=0.01)
-    schedules = [torch.optim.lr_scheduler.StepLR(one, 2, 0.5) for one in (sgd, adamw)]
-    join_in(model, [sgd, adamw])
+    schedules = [torch.optim.lr_scheduler.StepLR(item, 2, 0.5) for item in (sgd, adamw)]
+    distribute(model, [sgd, adamw])
     for step in range(6):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         model.zero_grad()
         square(model(inputs), targets).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
@@ -146,11 +147,11 @@ def two_optimizers(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def unfreezing(mine: slice, join_in: Attach) -> list[nn.Module]:
+def unfreezing(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net().double()
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD(model[2:].parameters(), lr=0.05, momentum=0.9)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(10):
         if step == 3:
             model[0].requires_grad_(True)
@@ -159,21 +160,21 @@ def unfreezing(mine: slice, join_in: Attach) -> list[nn.Module]:
             model[4].requires_grad_(False)
         if step == 8:
             model[4].requires_grad_(True)
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         optimizer.zero_grad()
         square(model(inputs), targets).backward()
         optimizer.step()
     return [model]
 
 
-def heads_in_turn(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """AdamW leaves a parameter alone that has no gradient."""
+def heads_in_turn(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """AdamW must skip a parameter that has no gradient."""
     model = nn.ModuleDict({"body": net(last=3), "a": nn.Linear(3, 1), "b": nn.Linear(3, 1)})
     model = model.double()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0.5)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(9):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         optimizer.zero_grad()
         square(model["a" if step % 3 == 0 else "b"](model["body"](inputs)), targets).backward()
         assert (model["a"].weight.grad is None) == (step % 3 > 0)
@@ -181,32 +182,33 @@ def heads_in_turn(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def experts(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """Each sample goes to one of three layers: some get none of a rank's samples, or of all."""
+def experts(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """Each sample is routed to one of three layers; some get none on a rank, or on all ranks."""
     model = nn.ModuleList(nn.Linear(4, 1) for _ in range(3)).double()
     for number, parameter in enumerate(model.parameters()):
         nn.init.constant_(parameter, 0.1 * number)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9, weight_decay=0.1)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(12):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         optimizer.zero_grad(set_to_none=step < 6)
         place = (inputs[:, 0] > 0.9).long() + (inputs[:, 0] > 1.6).long()
         losses = [
-            square(model[one](inputs[place == one]), targets[place == one]) * (place == one).sum()
-            for one in place.unique().tolist()
+            square(model[item](inputs[place == item]), targets[place == item])
+            * (place == item).sum()
+            for item in place.unique().tolist()
         ]
         (torch.stack(losses).sum() / len(inputs)).backward()
         optimizer.step()
     return [model]
 
 
-def penalty(mine: slice, join_in: Attach) -> list[nn.Module]:
+def penalty(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(5):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         inputs.requires_grad_()
         out = model(inputs)
         (slope,) = torch.autograd.grad(out.sum(), inputs, create_graph=True)
@@ -216,12 +218,12 @@ def penalty(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def checkpoints(mine: slice, join_in: Attach, reentrant: bool = False) -> list[nn.Module]:
+def checkpoints(rows: slice, distribute: Attach, reentrant: bool = False) -> list[nn.Module]:
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(4):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         hidden = checkpoint(model[:2], inputs.requires_grad_(), use_reentrant=reentrant)
         hidden = checkpoint(model[2:4], hidden, use_reentrant=reentrant)
         square(model[4](hidden), targets).backward()
@@ -230,17 +232,17 @@ def checkpoints(mine: slice, join_in: Attach, reentrant: bool = False) -> list[n
     return [model]
 
 
-def reentrant_checkpoints(mine: slice, join_in: Attach) -> list[nn.Module]:
-    return checkpoints(mine, join_in, reentrant=True)
+def reentrant_checkpoints(rows: slice, distribute: Attach) -> list[nn.Module]:
+    return checkpoints(rows, distribute, reentrant=True)
 
 
-def line_search(mine: slice, join_in: Attach, reduction: str = "mean") -> list[nn.Module]:
+def line_search(rows: slice, distribute: Attach, reduction: str = "mean") -> list[nn.Module]:
     model = nn.Linear(4, 1).double()
     nn.init.zeros_(model.weight)
     nn.init.zeros_(model.bias)
     optimizer = torch.optim.LBFGS(model.parameters(), max_iter=5, line_search_fn="strong_wolfe")
-    join_in(model, optimizer)
-    inputs, targets = batch(0, mine)
+    distribute(model, optimizer)
+    inputs, targets = batch(0, rows)
 
     def closure() -> Tensor:
         optimizer.zero_grad()
@@ -253,15 +255,15 @@ def line_search(mine: slice, join_in: Attach, reduction: str = "mean") -> list[n
     return [model]
 
 
-def weighted_line_search(mine: slice, join_in: Attach) -> list[nn.Module]:
+def weighted_line_search(rows: slice, distribute: Attach) -> list[nn.Module]:
     """Ranks have different numbers of samples: the last one gives two to the first."""
     model = nn.Linear(4, 1).double()
     nn.init.zeros_(model.weight)
     nn.init.zeros_(model.bias)
     optimizer = torch.optim.LBFGS(model.parameters(), max_iter=5, line_search_fn="strong_wolfe")
-    sync = join_in(model, optimizer)
+    sync = distribute(model, optimizer)
     inputs, targets = batch(0, slice(None))
-    uneven = slice(mine.start and mine.start + 2, N if mine.stop == N else mine.stop + 2)
+    uneven = slice(rows.start and rows.start + 2, N if rows.stop == N else rows.stop + 2)
 
     def closure() -> Tensor:
         optimizer.zero_grad()
@@ -274,13 +276,15 @@ def weighted_line_search(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def sparse_rows(mine: slice, join_in: Attach) -> list[nn.Module]:
+def sparse_rows(local_rows: slice, distribute: Attach) -> list[nn.Module]:
     torch.manual_seed(0)
     model = nn.EmbeddingBag(30, 4, sparse=True, mode="sum").double()
     optimizer = torch.optim.SparseAdam(model.parameters(), lr=0.1)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(5):
-        rows = torch.randint(0, 30, (N, 3), generator=torch.Generator().manual_seed(step))[mine]
+        rows = torch.randint(0, 30, (N, 3), generator=torch.Generator().manual_seed(step))[
+            local_rows
+        ]
         optimizer.zero_grad()
         model(rows).square().mean().backward()
         assert model.weight.grad.is_sparse
@@ -288,11 +292,11 @@ def sparse_rows(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def adapters(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """Layers that are made in the middle of training, as LoRA's, and an average of the weights."""
+def adapters(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """Layers are added during training, as in LoRA, and the weights are averaged."""
     model = net().double()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     mean = torch.optim.swa_utils.AveragedModel(model)
     for step in range(8):
         if step == 4:
@@ -300,7 +304,7 @@ def adapters(mine: slice, join_in: Attach) -> list[nn.Module]:
             model.append(nn.Linear(1, 1).double())
             optimizer.add_param_group({"params": model[5].parameters()})
             mean = torch.optim.swa_utils.AveragedModel(copy.deepcopy(model))
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         optimizer.zero_grad()
         square(model(inputs), targets).backward()
         optimizer.step()
@@ -308,8 +312,8 @@ def adapters(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model, mean]
 
 
-def normalising(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """Batch normalisation over all samples, in two shapes."""
+def normalising(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """Batch normalization over the samples of all ranks, in two shapes."""
     torch.manual_seed(0)
     model = nn.Sequential(
         nn.Linear(4, 6),
@@ -320,21 +324,21 @@ def normalising(mine: slice, join_in: Attach) -> list[nn.Module]:
         nn.Linear(6, 1),
     ).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    join_in(model, optimizer, sync_batchnorm=True)
+    distribute(model, optimizer, sync_batchnorm=True)
     for step in range(5):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         optimizer.zero_grad()
         square(model(inputs + 3), targets).backward()
         optimizer.step()
     return [model, nn.ParameterList(b for b in model.buffers() if b.is_floating_point())]
 
 
-def accumulating(mine: slice, join_in: Attach) -> list[nn.Module]:
+def accumulating(rows: slice, distribute: Attach) -> list[nn.Module]:
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    sync = join_in(model, optimizer)
+    sync = distribute(model, optimizer)
     for step in range(4):
-        (a, b), (c, d) = batch(step, mine), batch(50 + step, mine)
+        (a, b), (c, d) = batch(step, rows), batch(50 + step, rows)
         if sync is None:
             (square(model(a), b) + square(model(c), d)).backward()
         else:
@@ -346,15 +350,15 @@ def accumulating(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def complex_weights(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """As those of Fourier neural operators; one step of three does not reach them."""
+def complex_weights(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """Complex weights, as in Fourier neural operators; they are unused in every third step."""
     torch.manual_seed(0)
     model = nn.ParameterDict({"spectral": torch.randn(3, 3, dtype=torch.cdouble)})
     model["real"] = torch.randn(4, 1, dtype=torch.float64)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0.5)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(7):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         optimizer.zero_grad(set_to_none=step % 2 == 0)
         if step % 3:
             inputs = torch.fft.irfft(torch.fft.rfft(inputs) @ model["spectral"], 4)
@@ -364,12 +368,12 @@ def complex_weights(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [nn.ParameterList([model["real"], torch.view_as_real(model["spectral"].detach())])]
 
 
-def summed(mine: slice, join_in: Attach) -> list[nn.Module]:
+def summed(rows: slice, distribute: Attach) -> list[nn.Module]:
     """The loss is a sum over the batch, of which the last rank gives two samples to the first."""
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.003)
-    join_in(model, optimizer, loss="sum")
-    uneven = slice(mine.start and mine.start + 2, N if mine.stop == N else mine.stop + 2)
+    distribute(model, optimizer, loss="sum")
+    uneven = slice(rows.start and rows.start + 2, N if rows.stop == N else rows.stop + 2)
     for step in range(5):
         for part in range(2):
             inputs, targets = batch(2 * step + part, uneven)
@@ -379,18 +383,18 @@ def summed(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def summed_line_search(mine: slice, join_in: Attach) -> list[nn.Module]:
-    return line_search(mine, partial(join_in, loss="sum"), "sum")
+def summed_line_search(rows: slice, distribute: Attach) -> list[nn.Module]:
+    return line_search(rows, partial(distribute, loss="sum"), "sum")
 
 
-def second_order(mine: slice, join_in: Attach) -> list[nn.Module]:
+def second_order(rows: slice, distribute: Attach) -> list[nn.Module]:
     """Steps along the diagonal of the Hessian, as AdaHessian's, and a penalty on the gradient."""
     model = net().double()
     parameters = list(model.parameters())
     optimizer = torch.optim.SGD(parameters, lr=0.02)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(6):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         square(model(inputs), targets).backward(create_graph=True)
         gradients = [p.grad for p in parameters]
         if step % 2:
@@ -408,36 +412,36 @@ def second_order(mine: slice, join_in: Attach) -> list[nn.Module]:
     return [model]
 
 
-def contrastive(mine: slice, join_in: Attach) -> list[nn.Module]:
+def contrastive(rows: slice, distribute: Attach) -> list[nn.Module]:
     """Each rank compares its own samples with those of all."""
     model = net(last=3).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    sync = join_in(model, optimizer)
+    sync = distribute(model, optimizer)
     for step in range(4):
-        inputs, _ = batch(step, mine)
-        own, other = model(inputs), model(inputs.flip(1))
+        inputs, _ = batch(step, rows)
+        local, other = model(inputs), model(inputs.flip(1))
         others = sync.gather(other) if sync else other
-        right = torch.arange(N)[mine]
+        right = torch.arange(N)[rows]
         optimizer.zero_grad()
-        nn.functional.cross_entropy(own @ others.T, right).backward()
+        nn.functional.cross_entropy(local @ others.T, right).backward()
         optimizer.step()
     return [model]
 
 
-def sharpness_aware(mine: slice, join_in: Attach) -> list[nn.Module]:
-    """Gives the parameters other memory in every step, as most programs for it do."""
+def sharpness_aware(rows: slice, distribute: Attach) -> list[nn.Module]:
+    """SAM that assigns new storage to the parameters in every step, as most implementations do."""
     model = net().double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    join_in(model, optimizer)
+    distribute(model, optimizer)
     for step in range(6):
-        inputs, targets = batch(step, mine)
+        inputs, targets = batch(step, rows)
         square(model(inputs), targets).backward()
-        kept = [p.data.clone() for p in model.parameters()]
+        saved = [p.data.clone() for p in model.parameters()]
         for parameter in model.parameters():
             parameter.data = parameter.data + 0.05 * parameter.grad
         optimizer.zero_grad()
         square(model(inputs), targets).backward()
-        for parameter, before in zip(model.parameters(), kept, strict=True):
+        for parameter, before in zip(model.parameters(), saved, strict=True):
             parameter.data = before
         optimizer.step()
         optimizer.zero_grad()
@@ -479,14 +483,14 @@ def values(models: list[nn.Module]) -> np.ndarray:
 
 
 def ends_where_one_process_ends(comm: Communicator, loop: Loop, **options: object) -> None:
-    mine = slice(comm.rank * N // comm.size, (comm.rank + 1) * N // comm.size)
+    rows = slice(comm.rank * N // comm.size, (comm.rank + 1) * N // comm.size)
     attached = []
 
-    def join_in(model, optimizer=None, **given):
-        attached.append(attach(model, optimizer, comm=comm, **options, **given))
+    def distribute(model, optimizer=None, **arguments):
+        attached.append(attach(model, optimizer, comm=comm, **options, **arguments))
         return attached[-1]
 
-    models = loop(mine, join_in)
+    models = loop(rows, distribute)
     for sync in attached:
         sync.join()
     with torch.random.fork_rng(devices=[]):

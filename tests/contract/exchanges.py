@@ -1,7 +1,7 @@
-"""What every exchange must do, written once: functions of (communicator, row) that assert.
+"""The contract of every gradient exchange, as assertion functions of (communicator, case).
 
-A row is an [exchange] table. `tests/unit/exchange/test_exchanges.py` runs them on threads,
-`tests/ranks/test_exchanges.py` under mpirun.
+`tests/unit/exchange/test_exchanges.py` runs them on threads, and `tests/ranks/test_exchanges.py`
+under mpirun.
 """
 
 from __future__ import annotations
@@ -66,11 +66,11 @@ VARIANTS = [
     Row("dense-auto", Dense(wire_dtype="auto", bucket_mib=4e-4)),
     Row("delayed-3", Delayed(delay=3)),
 ]
-"""The same calls of the communicator with other numbers in them: on threads only."""
+"""Cases that issue the same collectives as those in `ROWS`; they run on threads only."""
 
 
 def replica(comm: Communicator, row: Row) -> Communicator:
-    """Collective. The ranks over which the row's exchange sums: all, or each for itself."""
+    """Return the ranks that the case's exchange sums over: all, or this one. Collective."""
     alone = comm.split(comm.rank) if row.config.scope == "rank" else comm
     assert alone is not None
     return alone
@@ -84,8 +84,8 @@ def what_is_sent_and_what_waits_is_what_came_in(comm: Communicator, row: Row) ->
         expected_P += rig.weight(lr) * summed(comm, step, rig.n)
         if step in (0, 2, 5, 9):
             assert_conserved(rig, expected_P)
-    told = rig.exchange.tally()
-    assert_same_bits(comm, repr([told.get("density"), told.get("residual_norm")]).encode())
+    metrics = rig.exchange.tally()
+    assert_same_bits(comm, repr([metrics.get("density"), metrics.get("residual_norm")]).encode())
     rig.exchange.close()
 
 
@@ -98,14 +98,14 @@ def the_residual_norm_is_that_of_the_residuals(comm: Communicator, row: Row) -> 
             values = placed.tensor.numpy().astype(np.float64)
             pieces = placed.pieces
             if pieces is not None and pieces.spare:
-                kept = pieces.spans[: len(pieces.spans) - pieces.spare]
-                values = values[: sum(len(span.indices()) for span in kept)]
+                spans = pieces.spans[: len(pieces.spans) - pieces.spare]
+                values = values[: sum(len(span.indices()) for span in spans)]
             squares[0] = np.dot(values, values)
         comm.allreduce(squares)
         rig.step([gradient(comm.rank, step, rig.n)], 0.3)
-        told = rig.exchange.tally()
-        if "residual_norm" in told:
-            np.testing.assert_allclose(told["residual_norm"], squares[0] ** 0.5, rtol=1e-3)
+        metrics = rig.exchange.tally()
+        if "residual_norm" in metrics:
+            np.testing.assert_allclose(metrics["residual_norm"], squares[0] ** 0.5, rtol=1e-3)
     rig.exchange.close()
 
 
@@ -120,13 +120,13 @@ def micro_batches_unused_parameters_and_ranks_without_samples(comm: Communicator
                 parts = []
             skip = [step % len(SHAPES)] if step > 3 else []
             if rank == comm.rank:
-                mine = parts, skip
+                local = parts, skip
             for part_P in parts:
                 part_P = part_P.copy()
                 for position in skip:
                     part_P[rig.flat.slices[position]] = 0.0
                 total_P += part_P
-        assert rig.step(mine[0], lr, mine[1])
+        assert rig.step(local[0], lr, local[1])
         expected_P += rig.weight(lr) * total_P
         if step in (1, 4, 7):
             assert_conserved(rig, expected_P)
@@ -163,7 +163,7 @@ def odd_models_and_gradients(comm: Communicator, row: Row) -> None:
         expected_P = np.zeros(rig.n)
         for step, kind in enumerate((1, 2, 0, 1, 2, 3, 4, 0)):
             assert rig.step([odd_gradient(kind, comm.rank, step, rig.n)], 0.5)
-            assert step or not rig.applied().any(), "of nothing comes nothing"
+            assert step or not rig.applied().any(), "a zero gradient must give zero"
             expected_P += rig.weight(0.5) * np.sum(
                 [odd_gradient(kind, rank, step, rig.n) for rank in range(comm.size)],
                 axis=0,
@@ -175,15 +175,15 @@ def odd_models_and_gradients(comm: Communicator, row: Row) -> None:
 
 
 def what_a_state_left_waiting_is_sent(comm: Communicator, row: Row) -> None:
-    """Also what other ranks had left behind; one rank alone sends it at once, and no message."""
+    """A loaded residual is sent; a single rank applies it at once, without any message."""
     rig = Rig(comm, row)
     state = rig.exchange.state()
-    waits = row.conserves and "residual" in state.tensors
-    if waits:
+    has_residual = row.conserves and "residual" in state.tensors
+    if has_residual:
         state.tensors["residual"].tensor.fill_(2.0)
     rig.exchange.load_state(state)
     expected_P = rig.waiting()
-    assert expected_P.any() == waits
+    assert expected_P.any() == has_residual
     sent = comm.ledger.bytes_sent_intra, comm.ledger.bytes_sent_inter
     for step in range(3):
         assert rig.step([gradient(comm.rank, step, rig.n)], 0.5)
@@ -197,7 +197,7 @@ def what_a_state_left_waiting_is_sent(comm: Communicator, row: Row) -> None:
 
 
 def state_continues_bitwise(comm: Communicator, row: Row) -> None:
-    """Another exchange that takes the state goes on as the first one does."""
+    """A second exchange that loads the state continues bitwise like the first."""
     if by_time(row.config):
         return
     row = row.clipped()
@@ -215,7 +215,7 @@ def state_continues_bitwise(comm: Communicator, row: Row) -> None:
 
 
 def gradients_set_to_none_are_adopted(comm: Communicator, row: Row) -> None:
-    """As `optimizer.zero_grad()` leaves them in loops that use `attach`."""
+    """`optimizer.zero_grad()` sets gradients to None in loops that use `attach`."""
     if row.config.scope == "rank":
         return  # `attach` refuses it
     rig = Rig(comm, row)
@@ -257,7 +257,7 @@ def one_value_that_is_not_finite_changes_nothing(comm: Communicator, row: Row) -
 
 
 def sums_that_overflow_are_refused(comm: Communicator, row: Row) -> None:
-    """On every rank, though each gradient is finite."""
+    """All ranks skip a step whose sum overflows, although each gradient is finite."""
     if comm.size == 1 or not row.sums:
         return
     rig = Rig(comm, row)
@@ -271,7 +271,7 @@ def sums_that_overflow_are_refused(comm: Communicator, row: Row) -> None:
 
 
 def what_does_not_fit_is_refused(comm: Communicator, row: Row) -> None:
-    """Models of another number format, and the memory of another exchange."""
+    """A model of another dtype and the state of another exchange raise ConfigError."""
     if not isinstance(row.config, Dense | Delayed | NoExchange) and ":" not in row.config.kind:
         with pytest.raises(ConfigError, match="sends float32"):
             Rig(comm, row, dtype=torch.float64)
@@ -285,30 +285,30 @@ def what_does_not_fit_is_refused(comm: Communicator, row: Row) -> None:
 
 
 def skips_steps(config: ExchangeConfig) -> bool:
-    """Whether a refused step leaves no trace in what comes later: no rotation, no warm-up."""
+    """Return True if a skipped step does not affect later ones: no rotation, no warm-up."""
     if isinstance(config, Topk):
         return config.algorithm != "exclusive" and not config.warmup_steps
     return not by_time(config)
 
 
 def by_time(config: ExchangeConfig) -> bool:
-    """Whether what is sent follows from measured times."""
+    """Return True if the exchange chooses what to send from measured times."""
     return isinstance(config, Auto) or getattr(config, "wire_dtype", "") == "auto"
 
 
 def an_optimiser_of_torch_takes_the_gradient(comm: Communicator, row: Row) -> None:
-    """`attach` at full density is one process with everything; below that it still learns."""
+    """At full density `attach` equals one process on all data; below it, it still learns."""
     for make, density in (
         (lambda p: torch.optim.SGD(p, lr=0.3, momentum=0.9), 1.0),
         (lambda p: torch.optim.AdamW(p, lr=0.02), 1.0),
         (lambda p: torch.optim.AdamW(p, lr=0.02), 0.2),
     ):
         keys = {"density": density, "gives": "gradient", "warmup_steps": 0, "xi_every": 0}
-        found, first, last = trained(comm, make, row.config.model_copy(update=keys))
-        assert_same_bits(comm, found.tobytes())
+        params, first, last = trained(comm, make, row.config.model_copy(update=keys))
+        assert_same_bits(comm, params.tobytes())
         if density == 1.0:
             alone, _, _ = trained(None, make)
-            np.testing.assert_allclose(found, alone, rtol=1e-4, atol=1e-5)
+            np.testing.assert_allclose(params, alone, rtol=1e-4, atol=1e-5)
         assert last < 0.85 * first
 
 
@@ -317,7 +317,7 @@ def trained(
     make: Callable[..., torch.optim.Optimizer],
     config: ExchangeConfig | None = None,
 ) -> tuple[np.ndarray, float, float]:
-    """Parameters, and loss at first and at the end, of a small problem shared out over ranks."""
+    """Train a small model over the ranks; return its parameters and first and last loss."""
     generator = torch.Generator().manual_seed(0)
     inputs = torch.randn(24, 8, generator=generator)
     targets = torch.randint(0, 4, (24,), generator=generator)
@@ -327,25 +327,25 @@ def trained(
     optimizer = make(model.parameters())
     losses = []
 
-    def whole_loss() -> torch.Tensor:
+    def full_loss() -> torch.Tensor:
         return nn.functional.cross_entropy(model(inputs), targets)
 
     if comm is None:
         for _ in range(15):
             optimizer.zero_grad()
-            whole_loss().backward()
+            full_loss().backward()
             optimizer.step()
     else:
         with attach(model, optimizer, config, comm) as sync:
-            mine = slice(comm.rank, None, comm.size)
+            rows = slice(comm.rank, None, comm.size)
             for _ in range(15):
                 with torch.no_grad():
-                    losses.append(float(whole_loss()))
-                loss = nn.functional.cross_entropy(model(inputs[mine]), targets[mine])
-                sync.backward(loss, samples=len(inputs[mine]))
+                    losses.append(float(full_loss()))
+                loss = nn.functional.cross_entropy(model(inputs[rows]), targets[rows])
+                sync.backward(loss, samples=len(inputs[rows]))
                 sync.step()
     with torch.no_grad():
-        losses.append(float(whole_loss()))
+        losses.append(float(full_loss()))
         vector = torch.cat([parameter.flatten() for parameter in model.parameters()])
     return vector.numpy().copy(), losses[0], losses[-1]
 
@@ -355,7 +355,7 @@ def wait_a_little(late: random.Random, parameter: torch.Tensor) -> None:
 
 
 def delays_change_nothing(comm: Communicator, row: Row) -> None:
-    """Gradients that are late by chance, on every rank otherwise: the same calls, the same bits."""
+    """Random per-rank delays in backward change neither the collectives nor the result."""
     shapes = [(30, 20)] * 6 + [(9,)]
     results = []
     for delayed in (False, True):
@@ -383,4 +383,4 @@ CHECKS: list[Callable[[Communicator, Row], None]] = [
     odd_models_and_gradients,
     the_residual_norm_is_that_of_the_residuals,
 ]
-"""For every row."""
+"""The checks that run for every exchange."""

@@ -1,4 +1,4 @@
-"""What your own method must do: the checks of the built-in ones, and a run that is resumed."""
+"""Contract checks for a user-defined method: those of the built-in ones, and a resumed run."""
 
 from __future__ import annotations
 
@@ -50,38 +50,38 @@ RUN: dict[str, Any] = {
 
 
 def checks_of(kind: str, keys: str) -> dict[str, Check]:
-    """Every check of a method, by name.
+    """Return all contract checks that apply to a user-defined method, by name.
 
     Args:
-        kind: "module:Class".
-        keys: Of its table, as TOML writes them in one line.
+        kind: The configuration class, as "module:Class".
+        keys: Its keys, as the contents of a TOML inline table.
 
     Raises:
-        ConfigError: as for a run: there is no such class, or it does not take the keys.
+        ConfigError: the class does not exist or rejects the keys.
     """
     table = {"kind": kind} | tomllib.loads(f"keys = {{{keys}}}")["keys"]
     module, _, name = kind.partition(":")
     sys.path.append(str(Path.cwd()))
-    found = None
-    with suppress(ModuleNotFoundError):  # the configuration says it better
-        found = getattr(importlib.import_module(module), name, None)
-    bases = [base for base in TABLES if inspect.isclass(found) and issubclass(found, base)]
-    where = TABLES[bases[0]] if bases else "exchange"  # whose error says what is wrong
-    if bases and issubclass(found, AdaptiveTable):
+    cls = None
+    with suppress(ModuleNotFoundError):  # loading the configuration gives a better error
+        cls = getattr(importlib.import_module(module), name, None)
+    bases = [base for base in TABLES if inspect.isclass(cls) and issubclass(cls, base)]
+    section = TABLES[bases[0]] if bases else "exchange"  # its error explains the problem
+    if bases and issubclass(cls, AdaptiveTable):
         table = {"batch_global": 32, "batch_max": 256} | table
-    lists = where in ("sync", "regulariser")
-    tree = RUN | {where: [table] if lists else table}
-    if where == "sync":
+    is_list = section in ("sync", "regulariser")
+    tree = RUN | {section: [table] if is_list else table}
+    if section == "sync":
         tree |= {"exchange": {"kind": "none"}}
     run = from_mapping(tree).run
-    config = getattr(run, where)[0] if lists else getattr(run, where)
+    config = getattr(run, section)[0] if is_list else getattr(run, section)
     checks = {"resumed": partial(a_run_goes_on_where_it_was_stopped, tree)}
-    if where == "exchange":
+    if section == "exchange":
         row = row_of(config)
         for number, check in enumerate(exchanges.CHECKS):
             node_of = [[0, 1], [0, 1, 1]][number % 2]
             checks[check.__name__] = partial(on_threads, partial(check, row=row), node_of)
-    elif where == "sync":
+    elif section == "sync":
         checks["state_continues_bitwise"] = partial(
             on_threads, partial(rules.state_continues_bitwise, config=config), [0, 1, 1]
         )
@@ -90,38 +90,38 @@ def checks_of(kind: str, keys: str) -> dict[str, Check]:
                 on_threads, partial(rules.one_rank_is_a_no_op, config=config), [0, 1]
             )
     else:
-        for check in (policies if where == "batch" else regularisers).CHECKS:
+        for check in (policies if section == "batch" else regularisers).CHECKS:
             checks[check.__name__] = partial(check, config)
     return checks
 
 
 def on_threads(check: Callable[[Communicator], object], node_of: list[int]) -> None:
-    """On as many ranks as there are entries, which say on what node each is."""
+    """Run a check with one thread per rank; `node_of` gives each rank's node."""
     try:
         run_threads(len(node_of), check, node_of=node_of)
     except RankError as error:
-        raise (error.__cause__ or error) from None  # without the threads around it
+        raise (error.__cause__ or error) from None  # hide the thread harness
 
 
 def row_of(config: ExchangeTable) -> Row:
-    """The table, and what it promises: an exact sum, one whose rest waits, or an estimate."""
+    """Wrap an exchange configuration, and detect whether it must conserve the gradient sum."""
 
-    def waits(comm: Communicator) -> bool:
+    def has_residual(comm: Communicator) -> bool:
         rig = Rig(comm, Row("own", config))
-        found = "residual" in rig.exchange.state().tensors
+        result = "residual" in rig.exchange.state().tensors
         rig.exchange.close()
-        return found
+        return result
 
-    return Row("own", config, sums=config.exact or run_threads(2, waits)[0])
+    return Row("own", config, sums=config.exact or run_threads(2, has_residual)[0])
 
 
 def a_run_goes_on_where_it_was_stopped(tree: dict[str, Any]) -> None:
-    """Two ranks, stopped after step 7 of 12, go on by what the run folder says, to the same end."""
-    whole = trained(tree, [0, 0])
-    with tempfile.TemporaryDirectory() as room:
-        parts = whole.left_at(7, Path(room) / "run")
-        loaded = load(parts / "config.toml")
-        again = run_threads(
-            2, lambda comm: run_on(World(comm), loaded, Options(out=parts, resume="auto"))
+    """Two ranks that resume from step 7 of 12 reach the same results as without a stop."""
+    uninterrupted = trained(tree, [0, 0])
+    with tempfile.TemporaryDirectory() as work_dir:
+        run_dir = uninterrupted.left_at(7, Path(work_dir) / "run")
+        loaded = load(run_dir / "config.toml")
+        resumed = run_threads(
+            2, lambda comm: run_on(World(comm), loaded, Options(out=run_dir, resume="auto"))
         )
-    assert again[0].results == whole.outcomes[0].results
+    assert resumed[0].results == uninterrupted.outcomes[0].results

@@ -1,6 +1,6 @@
-"""What every `DenseReducer` must do, written once: functions of (communicator, make) that assert.
+"""The `DenseReducer` contract, as assertion functions of (communicator, make).
 
-`make(comm, names=..., wire_dtype=...)` makes the reducer under test.
+`make(comm, names=..., wire_dtype=...)` creates the reducer under test.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ NAMES = [f"bucket of {size}" for size in SIZES]
 
 
 def gradients(rank: int, step: int, dtype: torch.dtype = torch.float32) -> list[torch.Tensor]:
-    """Of one rank at one step; any rank can compute any other's."""
+    """Return gradient buckets that depend only on the rank and the step."""
     generator = torch.Generator().manual_seed(1000 * step + rank)
     return [torch.randn(size, generator=generator, dtype=torch.float64).to(dtype) for size in SIZES]
 
 
 def exact_sums(size: int, step: int, dtype: torch.dtype) -> list[torch.Tensor]:
-    """In float64, over all ranks."""
+    """Return the buckets' sums over all ranks in float64."""
     parts = [gradients(rank, step, dtype) for rank in range(size)]
     return [torch.stack([p.double() for p in bucket]).sum(0) for bucket in zip(*parts, strict=True)]
 
@@ -136,7 +136,7 @@ def buckets_out_of_order_or_of_odd_shape_are_refused(comm: Communicator, make: M
 
 
 def closing_with_buckets_under_way_does_not_hang(comm: Communicator, make: Make) -> None:
-    """As when an exception unwinds: the sums may never complete."""
+    """This happens when an exception unwinds, and the all-reduces may never complete."""
     reducer = make(comm, names=["a"], wire_dtype="native")
     reducer.start(0, torch.ones(3))
     reducer.close()

@@ -1,4 +1,4 @@
-"""What every regulariser must do: on each rank of a replica the same, and again after a stop."""
+"""The regularizer contract: identical results on a replica's ranks, and after a resume."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STEPS = 6
 
 
 def make_flat() -> FlatModel:
-    """Kernels, norms with scale and shift, matrices and biases."""
+    """Build a model with convolution kernels, normalization layers, matrices and biases."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(3)
         return FlatModel(
@@ -32,21 +32,21 @@ def make_flat() -> FlatModel:
 
 
 def gradient(flat: FlatModel, step: int) -> None:
-    """Of a quadratic, at the parameters of this moment, with noise."""
+    """Add the noisy gradient of a quadratic at the current parameters."""
     noise = torch.Generator().manual_seed(step)
     noise_P = torch.randn(flat.n_params, generator=noise, dtype=torch.float64)
     flat.grads_P.add_(flat.params_P + 0.1 * noise_P)
 
 
-def step(running: Regulariser, flat: FlatModel, number: int) -> bytes:
-    """As the loop takes one; the parameters after it."""
+def step(regulariser: Regulariser, flat: FlatModel, number: int) -> bytes:
+    """Run one step as the training loop does, and return the parameters' bytes."""
     flat.zero_grad()
     before_P = flat.params_P.clone()
-    running.perturb(number, partial(gradient, flat, number))
+    regulariser.perturb(number, partial(gradient, flat, number))
     gradient(flat, number)
-    running.restore()
-    assert torch.equal(flat.params_P, before_P), "restore leaves other parameters than perturb met"
-    running.adjust_gradient(number, 32)
+    regulariser.restore()
+    assert torch.equal(flat.params_P, before_P), "restore did not undo perturb"
+    regulariser.adjust_gradient(number, 32)
     assert bool(torch.isfinite(flat.grads_P).all())
     flat.params_P.sub_(flat.grads_P, alpha=0.1)
     return flat.params_P.numpy().tobytes()
@@ -56,21 +56,21 @@ def ranks_of_a_replica_do_the_same(config: RegulariserTable) -> None:
     flats = make_flat(), make_flat()
     ranks = [(config.build(flat, 7), flat) for flat in flats]
     for number in range(STEPS):
-        first, second = (step(running, flat, number) for running, flat in ranks)
+        first, second = (step(regulariser, flat, number) for regulariser, flat in ranks)
         assert first == second, "ranks with equal parameters, seed and step must add the same"
 
 
 def another_with_its_state_goes_on_as_it_would(config: RegulariserTable) -> None:
     flat, later = make_flat(), make_flat()
-    running, other = config.build(flat, 7), config.build(later, 7)
+    regulariser, other = config.build(flat, 7), config.build(later, 7)
     for number in range(STEPS):
-        step(running, flat, number)
+        step(regulariser, flat, number)
     later.params_P.copy_(flat.params_P)
-    state = running.state()
+    state = regulariser.state()
     copies = {n: replace(p, tensor=p.tensor.clone()) for n, p in state.tensors.items()}
     other.load_state(State(copies, dict(state.counters)))
     for number in range(STEPS, 2 * STEPS):
-        assert step(running, flat, number) == step(other, later, number), f"at step {number}"
+        assert step(regulariser, flat, number) == step(other, later, number), f"at step {number}"
 
 
 CHECKS = [ranks_of_a_replica_do_the_same, another_with_its_state_goes_on_as_it_would]

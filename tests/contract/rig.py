@@ -1,7 +1,7 @@
-"""A rank's model and exchange under test, and what all contract tests of exchanges compare.
+"""Test fixture with one rank's model and exchange, and assertions for the exchange contract.
 
-Gradients are given, by a loss that is linear in the parameters, so what must come out is known
-exactly.
+The loss is linear in the parameters, so the test prescribes the gradients and knows the exact
+result.
 """
 
 from __future__ import annotations
@@ -29,27 +29,27 @@ LRS = (0.5, 0.1, 0.0, 0.3, 1.0, 0.02, 0.2, 0.4)
 
 @dataclass(frozen=True)
 class Row:
-    """An [exchange] table under a name."""
+    """A named exchange configuration under test, with the guarantees that it gives."""
 
     name: str
     config: ExchangeConfig
     conserves: bool = True
-    """Whether what is not sent waits."""
+    """True if unsent elements are kept in a residual."""
     sums: bool = True
-    """Whether what comes out, with what waits, is the sum of what came in; else an estimate."""
+    """True if the output plus the residuals equals the input sum; False for an estimate."""
     optimiser: OptimiserConfig = Sgd()
 
     def __str__(self) -> str:
         return self.name
 
     def clipped(self) -> Row:
-        """With an optimiser of the same kind that remembers something and clips gradients."""
+        """Return this case with an optimizer of the same kind that has state and clips."""
         rule = {"momentum": 0.9, "nesterov": True} if isinstance(self.optimiser, Sgd) else {}
         return replace(self, optimiser=self.optimiser.model_copy(update=rule | {"clip_norm": 30.0}))
 
 
 class Given(nn.Module):
-    """Parameters of given shapes; equal on all ranks."""
+    """A module with random parameters of the given shapes, identical on all ranks."""
 
     def __init__(self, shapes: Shapes) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class Given(nn.Module):
 
 
 class Rig:
-    """One rank's model and exchange. Collective to make."""
+    """One rank's model and gradient exchange under test. Construction is collective."""
 
     def __init__(
         self,
@@ -77,13 +77,13 @@ class Rig:
         self.begun_P = self.params()
         self.given_P = np.zeros(self.n)
         self.arrived = False
-        """Whether the last step left a gradient."""
+        """True if the last step produced a gradient."""
 
     def params(self) -> np.ndarray:
         return self.flat.params_P.numpy().copy()
 
     def backward(self, grad_P: np.ndarray, skip: Sequence[int] = ()) -> None:
-        """A backward pass that leaves `grad_P`, without the parameters in `skip`."""
+        """Run a backward pass whose gradient is `grad_P`, without the parameters in `skip`."""
         parts = self.flat.views(torch.from_numpy(grad_P))
         loss = torch.zeros(())
         for position, (parameter, part) in enumerate(zip(self.flat.parameters, parts, strict=True)):
@@ -100,7 +100,7 @@ class Rig:
         keep: bool | None = None,
         set_to_none: bool = False,
     ) -> bool:
-        """Collective. A step of some micro-batches, maybe none; whether it was finite."""
+        """Run a step with zero or more micro-batches; return True if finite. Collective."""
         self.flat.zero_grad()
         if set_to_none:
             self.flat.module.zero_grad(set_to_none=True)
@@ -116,26 +116,26 @@ class Rig:
         assert self.exchange.current == -1
         unknown = self.exchange.apply(keep=finite if keep is None else keep)
         self.arrived = len(unknown) < len(self.flat.parameters)
-        given = self.exchange.gives == "gradient" and self.arrived
-        if given and finite and keep is not False:
+        has_gradient = self.exchange.gives == "gradient" and self.arrived
+        if has_gradient and finite and keep is not False:
             self.given_P += self.flat.grads_P.numpy()
         return finite
 
     def applied(self) -> np.ndarray:
-        """Everything that has come out so far, in the units of the exchange."""
+        """Return the sum of all the exchange's outputs so far, as gradients or as updates."""
         if self.exchange.gives == "gradient":
             return self.given_P.copy()
         return self.begun_P.astype(np.float64) - self.params()
 
     def weight(self, lr: float) -> float:
-        """What the exchange makes of a gradient at this lr."""
+        """Return the factor by which the exchange scales a gradient at this learning rate."""
         return lr if self.exchange.gives == "update" else 1.0
 
     def waiting(self) -> np.ndarray:
-        """Collective. All that waits on all ranks, by entry."""
+        """Return the sum over ranks of all residuals and in-flight gradients. Collective."""
         total_P = np.zeros(self.n)
         tensors = self.exchange.state().tensors
-        if self.comm.rank == 0:  # sums under way are equal on all ranks
+        if self.comm.rank == 0:  # in-flight sums are identical on all ranks, so count them once
             for name, placed in tensors.items():
                 total_P += placed.tensor.numpy() if name.startswith("sum.") else 0.0
         if placed := tensors.get("residual"):
@@ -149,7 +149,7 @@ class Rig:
         return total_P
 
     def memory(self) -> list[bytes]:
-        """What came out and the exchange's state, bit by bit."""
+        """Return the bytes of the parameters, the outputs and the exchange's state."""
         tensors = self.exchange.state().tensors
         return [
             self.params().tobytes(),
@@ -158,7 +158,7 @@ class Rig:
         ]
 
     def take_over(self, other: Rig) -> None:
-        """Go on from where another one of the same rank stands."""
+        """Copy the parameters and the exchange's state from another rig on the same rank."""
         self.flat.params_P.copy_(other.flat.params_P)
         self.begun_P, self.given_P = other.begun_P, other.given_P.copy()
         state = other.exchange.state()
@@ -172,7 +172,7 @@ class Rig:
 def train(
     comm: Communicator, row: Row, steps: int, shapes: Shapes = SHAPES
 ) -> list[tuple[np.ndarray, np.ndarray]]:
-    """Collective. Of every step the gradient that came out and what this rank keeps back."""
+    """Train, and return each step's exchanged gradient and this rank's residual. Collective."""
     rig = Rig(comm, row, shapes)
     history = []
     for step in range(steps):
@@ -184,7 +184,7 @@ def train(
 
 
 def gradient(rank: int, step: int, n: int) -> np.ndarray:
-    """Of one rank at one step, heavy-tailed; any rank can compute any other's."""
+    """Return a heavy-tailed gradient that depends only on the rank and the step."""
     rng = np.random.default_rng([step, rank])
     return (rng.standard_normal(n) * np.exp(rng.standard_normal(n))).astype(np.float32)
 
@@ -197,14 +197,14 @@ def assert_same_bits(comm: Communicator, data: bytes) -> None:
     assert len(set(comm.allgather_bytes(data))) == 1
 
 
-def assert_close(found: np.ndarray, expected: np.ndarray, tolerance: float = 2e-6) -> None:
-    """To rounding: the error is measured against the largest entry."""
+def assert_close(actual: np.ndarray, expected: np.ndarray, tolerance: float = 2e-6) -> None:
+    """Assert equality up to rounding, relative to the largest expected element."""
     scale = max(1.0, float(np.abs(expected).max(initial=0.0)))
-    np.testing.assert_allclose(found, expected, rtol=0, atol=tolerance * scale * 4)
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=tolerance * scale * 4)
 
 
 def assert_conserved(rig: Rig, expected_P: np.ndarray) -> None:
-    """Collective. What came out and what waits is what went in, and ranks agree bit by bit."""
+    """Assert that output plus residuals equals the input, bitwise on all ranks. Collective."""
     assert_same_bits(rig.comm, rig.params().tobytes())
     assert_same_bits(rig.comm, rig.applied().tobytes())
     if not rig.row.sums:

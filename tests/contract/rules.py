@@ -1,4 +1,4 @@
-"""Every rule against its textbook recursion, written out in NumPy over all replicas at once."""
+"""Checks every synchronization method against its textbook recursion in NumPy."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ N, STEPS, LR = 7, 12, 0.1
 
 
 def gradient(rank: int, step: int, x_N: np.ndarray) -> np.ndarray:
-    """Of a quadratic whose minimum differs from replica to replica, plus noise."""
+    """Return the noisy gradient of a quadratic whose minimum depends on the replica."""
     noise = np.random.default_rng([rank, step]).normal(size=x_N.shape)
     return x_N - np.cos(rank + np.arange(len(x_N))) + 0.3 * noise
 
@@ -48,7 +48,7 @@ def make_model(dtype: torch.dtype = torch.float64) -> FlatModel:
 
 
 class Replica:
-    """A rank that trains alone under rules. Collective to make."""
+    """A single-rank replica that trains with synchronization methods. Collective to build."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class Replica:
         self.rules = Rules(running)
 
     def step(self, step: int, rank: int) -> np.ndarray:
-        """Collective. The parameters after a step with the gradient of `rank`; live."""
+        """Run a step with the gradient of `rank`; return the live parameters. Collective."""
         x_N = self.flat.params_P.numpy()
         self.flat.grads_P.copy_(torch.from_numpy(gradient(rank, step, x_N)))
         at = StepInfo(Elapsed(step, step / STEPS), LR, loss(rank, step), 1)
@@ -79,7 +79,7 @@ class Replica:
         return x_N
 
     def take_over(self, other: Replica) -> None:
-        """Go on from where another one of the same rank stands."""
+        """Copy the parameters and the methods' state from another replica on the same rank."""
         other.rules.finish_pending()
         self.flat.params_P.copy_(other.flat.params_P)
         state = other.rules.state()
@@ -101,7 +101,7 @@ def train(
 
 
 Recursion = Callable[[np.ndarray, int, dict[str, np.ndarray]], None]
-"""(x_MN after the update or before it, step, memory): reconciles x_MN in place."""
+"""A function of (x_MN before or after the update, step, state) that synchronizes x_MN in place."""
 
 
 @dataclass(frozen=True)
@@ -113,10 +113,10 @@ class Case:
 
 
 def textbook(case: Case, size: int) -> np.ndarray:
-    """(STEPS, size, N)."""
+    """Run the reference recursion; return all replicas' parameters, (STEPS, size, N)."""
     x_MN = np.tile(start_N(), (size, 1))
     memory: dict[str, np.ndarray] = {}
-    seen = np.empty((STEPS, size, N))
+    history = np.empty((STEPS, size, N))
     for step in range(1, STEPS + 1):
         grads_MN = np.stack([gradient(rank, step, x_MN[rank]) for rank in range(size)])
         if case.before:
@@ -124,8 +124,8 @@ def textbook(case: Case, size: int) -> np.ndarray:
         x_MN -= LR * grads_MN
         if not case.before:
             case.recursion(x_MN, step, memory)
-        seen[step - 1] = x_MN
-    return seen
+        history[step - 1] = x_MN
+    return history
 
 
 def local_sgd(x_MN: np.ndarray, step: int, memory: dict[str, np.ndarray]) -> None:
@@ -226,8 +226,11 @@ def qsparse(density: float) -> Recursion:
 
 
 def in_four_bits(node_of: Sequence[int]) -> Recursion:
-    """Averages of moves, added up inside nodes as they are. Each of a node's ranks carries
-    a share to the other nodes, each slice of it in 4 bits by way of the node that owns it."""
+    """Return the recursion that averages parameter changes in 4 bits between nodes.
+
+    They are summed unquantized within a node. Each of its ranks then carries one shard to the other
+    nodes, each slice of it through the node that owns it.
+    """
     nodes, seats = max(node_of) + 1, len(node_of) // (max(node_of) + 1)
 
     def exchange(x_MN: np.ndarray, step: int, memory: dict[str, np.ndarray]) -> None:
@@ -239,16 +242,16 @@ def in_four_bits(node_of: Sequence[int]) -> Recursion:
         for seat in range(seats):
             first, end = shard_bounds(N, seat, seats)
             for owner in range(nodes):
-                mine = slice(*(first + cut for cut in shard_bounds(end - first, owner, nodes)))
-                others = [as_read(moved[node, mine]) for node in range(nodes) if node != owner]
-                start[mine] += as_read(moved[owner, mine] + sum(others)) / len(x_MN)
+                owned = slice(*(first + cut for cut in shard_bounds(end - first, owner, nodes)))
+                others = [as_read(moved[node, owned]) for node in range(nodes) if node != owner]
+                start[owned] += as_read(moved[owner, owned] + sum(others)) / len(x_MN)
         x_MN[:] = start
 
     return exchange
 
 
 def as_read(x_N: np.ndarray) -> np.ndarray:
-    """What arrives of a vector in 4 bits."""
+    """Return a vector after 4-bit quantization and dequantization."""
     code, read = FourBits(len(x_N)), torch.zeros(len(x_N))
     message = np.empty(code.message_bytes(len(x_N)), np.uint8)
     code.write(torch.tensor(x_N, dtype=torch.float32), message)
@@ -277,18 +280,18 @@ CASES = {
 
 
 def equals_textbook(comm: Communicator, case: Case) -> None:
-    """Collective. Every step of every rank is the recursion's."""
-    seen = train(comm, [case.rule], [[0] * comm.size], dtype=case.dtype)
+    """Assert that every rank's parameters follow the reference recursion. Collective."""
+    history = train(comm, [case.rule], [[0] * comm.size], dtype=case.dtype)
     expected = textbook(case, comm.size)[:, comm.rank]
     rtol, atol = (1e-9, 1e-12) if case.dtype == torch.float64 else (1e-5, 1e-7)
-    np.testing.assert_allclose(seen, expected, rtol=rtol, atol=atol)
+    np.testing.assert_allclose(history, expected, rtol=rtol, atol=atol)
 
 
 def two_levels(comm: Communicator) -> None:
-    """Collective. Averages of neighbours at every second step and of all at every sixth."""
+    """Pairs of ranks average at every second step, and all ranks at every sixth. Collective."""
     groups = [rank // 2 for rank in range(comm.size)]
     near, far = Average(every=2), Average(every=6)
-    seen = train(comm, [near, far], [groups, [0] * comm.size])
+    history = train(comm, [near, far], [groups, [0] * comm.size])
 
     def recursion(x_MN: np.ndarray, step: int, memory: dict[str, np.ndarray]) -> None:
         if step % 2 == 0:
@@ -299,28 +302,28 @@ def two_levels(comm: Communicator) -> None:
             x_MN[:] = x_MN.mean(0)
 
     expected = textbook(Case(near, recursion), comm.size)[:, comm.rank]
-    np.testing.assert_allclose(seen, expected, rtol=1e-9, atol=1e-12)
+    np.testing.assert_allclose(history, expected, rtol=1e-9, atol=1e-12)
 
 
 def one_rank_is_a_no_op(
     comm: Communicator, config: RuleTable, dtype: torch.dtype = torch.float64
 ) -> None:
-    """Collective. With one replica a rule without an outer optimiser changes nothing."""
+    """With one replica, a method without an outer optimizer changes nothing. Collective."""
     alone = comm.split(comm.rank)
     assert alone is not None
-    seen = train(alone, [config], [[0]], rank=comm.rank, dtype=dtype)
+    history = train(alone, [config], [[0]], rank=comm.rank, dtype=dtype)
     plain = train(alone, [], [], rank=comm.rank, dtype=dtype)
-    np.testing.assert_array_equal(seen, plain)
+    np.testing.assert_array_equal(history, plain)
 
 
 def state_continues_bitwise(
     comm: Communicator, config: RuleTable, dtype: torch.dtype = torch.float64
 ) -> None:
-    """Collective. Another rule that takes the state goes on as the first one does."""
+    """A second replica that loads the state continues bitwise like the first. Collective."""
     first, other = (Replica(comm, [config], [[0] * comm.size], dtype) for _ in range(2))
     for step in range(1, STEPS // 2 + 1):
         first.step(step, comm.rank)
     other.take_over(first)
     for step in range(STEPS // 2 + 1, STEPS + 1):
-        found = [replica.step(step, comm.rank).tobytes() for replica in (first, other)]
-        assert found[0] == found[1], f"another one with its state differs at step {step}"
+        results = [replica.step(step, comm.rank).tobytes() for replica in (first, other)]
+        assert results[0] == results[1], f"another one with its state differs at step {step}"

@@ -1,4 +1,4 @@
-"""The checks of one method: `pytest tests/contract --own mine:Vote`."""
+"""Runs the contract checks on a user-defined method: `pytest tests/contract --own mine:Vote`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the top-k exchange must do beyond `exchanges`: its textbook, its counts and its bytes."""
+"""Additional contract of the top-k exchange: its textbook algorithm, its k and its bytes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def topk(algorithm: str, index: str, values: str, gives: str, **keys: object) ->
 
 
 def with_adamw(row: Row) -> Row:
-    """Sums are then of updates, of which `all_that_came_in_is_adamw` says what they are."""
+    """Switch a case to AdamW, whose updates `updates_plus_residual_follow_adamw` checks."""
     return replace(row, name=f"{row}-adamw", sums=False, optimiser=AdamW(weight_decay=0.0))
 
 
@@ -63,7 +63,7 @@ ROWS = [
 
 
 def full_density_is_dense(comm: Communicator, row: Row) -> None:
-    """Bit by bit the same on all ranks, and the optimiser's own rule to rounding."""
+    """At density 1 all ranks are bitwise equal, and match the optimizer up to rounding."""
     rule = {"momentum": 0.9, "nesterov": True, "weight_decay": 0.01}
     config = row.config.model_copy(update={"density": 1.0, "warmup_steps": 0})
     rig = Rig(comm, replace(row, config=config, optimiser=Sgd(**rule)))
@@ -86,7 +86,7 @@ def full_density_is_dense(comm: Communicator, row: Row) -> None:
 
 
 def all_that_came_in_is_momentum_sgd(comm: Communicator, row: Row) -> None:
-    """Parameters less everything that waits move as under momentum SGD, to rounding."""
+    """The parameters minus all residuals move as under momentum SGD, up to rounding."""
     config = row.config.model_copy(update={"masking": False})
     rig = Rig(comm, replace(row, config=config, optimiser=Sgd(momentum=0.9)))
     weights_P, velocity_P = rig.params().astype(np.float64), np.zeros(rig.n)
@@ -100,56 +100,56 @@ def all_that_came_in_is_momentum_sgd(comm: Communicator, row: Row) -> None:
 
 
 def all_that_came_in_is_adamw(comm: Communicator, row: Row) -> None:
-    """Parameters take the mean of the parties' AdamW directions, at once or later, and decay."""
+    """The parameters get the mean of the groups' AdamW directions, possibly late, and decay."""
     config = row.config.model_copy(update={"masking": False})
     rule = AdamW(betas=[0.8, 0.95], eps=1e-3, weight_decay=0.1, clip_norm=20.0)
     rig = Rig(comm, replace(row, config=config, optimiser=rule))
-    parties, _ = parties_of(comm, config)
-    count = len(parties)
-    moved = [torch.zeros(rig.n, dtype=torch.float64, requires_grad=True) for _ in parties]
+    groups, _ = parties_of(comm, config)
+    count = len(groups)
+    moved = [torch.zeros(rig.n, dtype=torch.float64, requires_grad=True) for _ in groups]
     adamw = torch.optim.AdamW(moved, betas=tuple(rule.betas), eps=rule.eps, weight_decay=0.0)
     decays_P = np.concatenate([np.full(s.numel(), len(s) > 1) for s in rig.flat.shapes])
     for step in range(12):
         before_P, waited_P, lr = rig.params(), rig.waiting(), LRS[step % len(LRS)]
-        for vector, ranks in zip(moved, parties, strict=True):
+        for vector, ranks in zip(moved, groups, strict=True):
             grad_P = np.sum([gradient(r, step, rig.n) for r in ranks], axis=0, dtype=np.float64)
             grad_P *= min(1.0, rule.clip_norm / (np.sqrt(count) * np.linalg.norm(grad_P)))
             vector.grad = torch.from_numpy(count * grad_P)
         begun = [vector.detach().clone() for vector in moved]
         adamw.param_groups[0]["lr"] = lr
         adamw.step()
-        fresh_P = sum(one - now.detach() for one, now in zip(begun, moved, strict=True)) / count
+        fresh_P = sum(item - now.detach() for item, now in zip(begun, moved, strict=True)) / count
         assert rig.step([gradient(comm.rank, step, rig.n)], lr)
         sent_P = waited_P + fresh_P.numpy() - rig.waiting()
         kept_P = 1.0 - lr * rule.weight_decay * decays_P
         assert_close(rig.params(), before_P * kept_P - sent_P, 1e-5)
     assert_same_bits(comm, rig.params().tobytes())
-    gradients_are_taken_ahead_of_half_of_what_waits(rig, parties)
+    gradients_are_taken_ahead_of_half_of_what_waits(rig, groups)
     rig.exchange.close()
 
 
-def gradients_are_taken_ahead_of_half_of_what_waits(rig: Rig, parties: list[list[int]]) -> None:
-    """On the own party, times the number of parties; and nothing is left of the move."""
-    waiting = np.zeros((len(parties), rig.n))
-    mine = next(number for number, ranks in enumerate(parties) if rig.comm.rank in ranks)
+def gradients_are_taken_ahead_of_half_of_what_waits(rig: Rig, groups: list[list[int]]) -> None:
+    """`look_ahead` shifts by half the group's residual times the groups, and is fully undone."""
+    waiting = np.zeros((len(groups), rig.n))
+    local = next(number for number, ranks in enumerate(groups) if rig.comm.rank in ranks)
     placed = rig.exchange.state().tensors["residual"]
     assert placed.pieces is not None
     at = 0
     for span in placed.pieces.spans[: len(placed.pieces.spans) - placed.pieces.spare]:
         where = span.indices().numpy()
-        waiting[mine, where] = placed.tensor[at : at + len(where)]
+        waiting[local, where] = placed.tensor[at : at + len(where)]
         at += len(where)
     rig.comm.allreduce(waiting.reshape(-1))
     before_P = rig.params()
     rig.exchange.look_ahead()
-    expected_P = before_P - 0.5 * len(parties) * waiting[mine]
+    expected_P = before_P - 0.5 * len(groups) * waiting[local]
     assert_close(rig.params(), expected_P)
     rig.exchange.look_back()
     assert rig.params().tobytes() == before_P.tobytes()
 
 
 def parties_of(comm: Communicator, config: Topk) -> tuple[list[list[int]], int]:
-    """The ranks of each party, and the shards per bucket."""
+    """Return the ranks of each compression group, and the number of shards per bucket."""
     topology = comm.topology
     if not config.hierarchy:
         return [[rank] for rank in range(comm.size)], 1
@@ -158,11 +158,11 @@ def parties_of(comm: Communicator, config: Topk) -> tuple[list[list[int]], int]:
 
 
 def shards_of(rig: Rig) -> list[tuple[int, int, int]]:
-    """(start, stop, entries to send; 0 = whole) of each shard, one bucket per large parameter."""
+    """Return (start, stop, k) of each shard, with k = 0 if dense; a bucket per large parameter."""
     config = rig.row.config
     assert isinstance(config, Topk)
-    parties, places = parties_of(rig.comm, config)
-    found, small = [], []
+    groups, places = parties_of(rig.comm, config)
+    result, small = [], []
     for where, shape in zip(rig.flat.slices, rig.flat.shapes, strict=True):
         if config.comes_last(shape):
             small.append(where)
@@ -170,15 +170,15 @@ def shards_of(rig: Rig) -> list[tuple[int, int, int]]:
         for place in range(places):
             start, stop = shard_bounds(where.stop - where.start, place, places)
             count = 0
-            if len(parties) > 1 and config.density < 1.0:
+            if len(groups) > 1 and config.density < 1.0:
                 count = min(stop - start, int(np.ceil(config.density * (stop - start))))
-            found.append((where.start + start, where.start + stop, count))
+            result.append((where.start + start, where.start + stop, count))
     if small:
         first, last = small[0].start, small[-1].stop
         for place in range(places):
             start, stop = shard_bounds(last - first, place, places)
-            found.append((first + start, first + stop, 0))
-    return found
+            result.append((first + start, first + stop, 0))
+    return result
 
 
 def gather_is_the_textbook_algorithm(comm: Communicator, row: Row) -> None:
@@ -186,52 +186,52 @@ def gather_is_the_textbook_algorithm(comm: Communicator, row: Row) -> None:
     rule = Sgd(momentum=0.9, nesterov=True, weight_decay=0.02, clip_norm=20.0)
     config = row.config.model_copy(update={"bucket_mib": 1e-6})
     rig = Rig(comm, replace(row, config=config, optimiser=rule))
-    parties, _ = parties_of(comm, rig.row.config)
-    count = len(parties)
+    groups, _ = parties_of(comm, rig.row.config)
+    count = len(groups)
     weights_P = rig.params().astype(np.float64)
     residual, velocity = np.zeros((2, count, rig.n))
     for step in range(20):
         lr = LRS[step % len(LRS)]
         total_P = np.zeros(rig.n)
-        for party, ranks in enumerate(parties):
+        for group, ranks in enumerate(groups):
             grad_P = np.sum(
                 [gradient(rank, step, rig.n) for rank in ranks], axis=0, dtype=np.float64
             )
             grad_P *= min(1.0, rule.clip_norm / (np.sqrt(count) * np.linalg.norm(grad_P)))
             grad_P += rule.weight_decay / count * weights_P
-            velocity[party] = rule.momentum * velocity[party] + grad_P
-            acc_P = residual[party] + lr * (grad_P + rule.momentum * velocity[party])
+            velocity[group] = rule.momentum * velocity[group] + grad_P
+            acc_P = residual[group] + lr * (grad_P + rule.momentum * velocity[group])
             for start, stop, k in shards_of(rig):
                 chosen = np.argsort(-np.abs(acc_P[start:stop]), kind="stable")[: k or stop - start]
                 where = start + chosen
                 total_P[where] += acc_P[where]
                 acc_P[where] = 0.0
                 if k and config.masking:
-                    velocity[party, where] = 0.0
-            residual[party] = acc_P
+                    velocity[group, where] = 0.0
+            residual[group] = acc_P
         weights_P -= total_P
         assert rig.step([gradient(comm.rank, step, rig.n)], lr)
         assert_close(rig.params(), weights_P, 1e-5)
         assert_close(rig.waiting(), residual.sum(0), 1e-5)
-    for name, of_party in (("residual", residual), ("velocity", velocity)):
+    for name, group_sum in (("residual", residual), ("velocity", velocity)):
         placed = rig.exchange.state().tensors.get(name)
         if placed is None:
             continue
         assert placed.pieces is not None
-        party = next(number for number, ranks in enumerate(parties) if comm.rank in ranks)
-        assert (placed.pieces.party, placed.pieces.parties) == (party, count)
+        group = next(number for number, ranks in enumerate(groups) if comm.rank in ranks)
+        assert (placed.pieces.party, placed.pieces.parties) == (group, count)
         where = [span.indices().numpy() for span in placed.pieces.spans]
-        mine = of_party[party][np.concatenate([np.empty(0, int), *where])]
-        assert_close(placed.tensor.numpy(), mine, 1e-5)
+        local = group_sum[group][np.concatenate([np.empty(0, int), *where])]
+        assert_close(placed.tensor.numpy(), local, 1e-5)
     rig.exchange.close()
 
 
 def exactly_k_entries_go_out(comm: Communicator, row: Row) -> None:
-    """Of float32 values nothing is left where something was sent."""
+    """With float32 values, the residual is zero exactly at the sent elements."""
     config = row.config.model_copy(update={"bucket_mib": 1e-6, "xi_every": 0})
     rig = Rig(comm, replace(row, config=config))
-    parties, places = parties_of(comm, config)
-    count = len(parties)
+    groups, places = parties_of(comm, config)
+    count = len(groups)
     cut = {(start, stop): k for start, stop, k in shards_of(rig)}
     for step in range(12):
         before_P = rig.applied()
@@ -256,13 +256,13 @@ def exactly_k_entries_go_out(comm: Communicator, row: Row) -> None:
                 assert 0 < sent <= k
         for (start, stop), k in cut.items():
             inside = np.count_nonzero((changed >= start) & (changed < stop))
-            most = {"gather": count * k}.get(config.algorithm, count * -(-k // count))
-            assert inside <= (most if k else stop - start)
+            max_sent = {"gather": count * k}.get(config.algorithm, count * -(-k // count))
+            assert inside <= (max_sent if k else stop - start)
     rig.exchange.close()
 
 
 def exact_bytes(rig: Rig) -> int:
-    """What all ranks together send per step, headers and spare room included."""
+    """Return the bytes that all ranks send per step, including headers and unused capacity."""
     config = rig.row.config
     assert isinstance(config, Topk)
     coding = config.coding
@@ -275,21 +275,21 @@ def exact_bytes(rig: Rig) -> int:
         elif config.algorithm == "gather":
             total += size * (size - 1) * coding.slot_bytes(n, k)
         elif config.algorithm == "exclusive":
-            part, each = shard_bounds(n, 0, size)[1], -(-k // size)
-            places = Coding(coding.index, "none").slot_bytes(part, each)
-            numbers = Coding("none", coding.value).slot_bytes(part, each)
+            part, k_part = shard_bounds(n, 0, size)[1], -(-k // size)
+            places = Coding(coding.index, "none").slot_bytes(part, k_part)
+            numbers = Coding("none", coding.value).slot_bytes(part, k_part)
             total += size * (size - 1) * (places + 2 * numbers)
         else:
-            part, each = Cyclic(n, size).length(0), k / size
-            room = min(part, k, int(np.ceil(each + 4 * each**0.5)))
+            part, k_part = Cyclic(n, size).length(0), k / size
+            capacity = min(part, k, int(np.ceil(k_part + 4 * k_part**0.5)))
             total += size * (size - 1) * (
-                coding.slot_bytes(part, room) + coding.slot_bytes(part, -(-k // size))
+                coding.slot_bytes(part, capacity) + coding.slot_bytes(part, -(-k // size))
             )  # fmt: skip
     return total
 
 
 def formula_bytes(rig: Rig) -> float:
-    """What a party sends per step by the formulas in the modules' texts."""
+    """Return the bytes that one group sends per step by the documented formulas."""
     config = rig.row.config
     assert isinstance(config, Topk)
     size = len(parties_of(rig.comm, config)[0])
@@ -321,10 +321,10 @@ def bytes_counted_are_bytes_stated(comm: Communicator, row: Row) -> None:
         assert abs(int(spent.sum()) - exact_bytes(rig)) <= comm.size
         if config.hierarchy:
             assert spent[0] == 0
-        told = rig.exchange.tally()
-        np.testing.assert_allclose(told["bytes_formula"], formula_bytes(rig), rtol=1e-9)
+        metrics = rig.exchange.tally()
+        np.testing.assert_allclose(metrics["bytes_formula"], formula_bytes(rig), rtol=1e-9)
         sent = sum(k or stop - start for start, stop, k in shards_of(rig))
-        np.testing.assert_allclose(told["density"], sent / rig.n, rtol=1e-9)
+        np.testing.assert_allclose(metrics["density"], sent / rig.n, rtol=1e-9)
     rig.exchange.close()
 
 
@@ -346,7 +346,7 @@ def warm_up_goes_down_to_the_density(comm: Communicator, row: Row) -> None:
 
 
 def a_dense_step_sends_all_that_waits(comm: Communicator, row: Row) -> None:
-    """One that is refused leaves it where it was."""
+    """A dense step empties the residual, unless the step is skipped."""
     rig = Rig(comm, row)
     for step in range(5):
         assert rig.step([gradient(comm.rank, step, rig.n)])

@@ -1,4 +1,4 @@
-"""The residual and the velocity are those of the formulas, and a refused step leaves no trace."""
+"""Error feedback follows its formulas, and a skipped step has no effect."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NAMED = {"argvalues": RULES, "ids": lambda r: (
 
 
 class Textbook:
-    """The docstring of `compress.feedback`, in float64."""
+    """The formulas of `compress/error_feedback.py` in float64."""
 
     def __init__(self, rule: LocalRule) -> None:
         self.rule = rule
@@ -52,7 +52,7 @@ class Textbook:
 
 
 class Piece:
-    """A `Feedback` with the memory it works on."""
+    """An `ErrorFeedback` together with the buffers that it works on."""
 
     def __init__(self, rule: LocalRule, neighbours: int = 0, *, waits: bool = True) -> None:
         self.grads = [np.zeros(N, np.float32) for _ in range(neighbours + 1)]
@@ -63,7 +63,7 @@ class Piece:
         )
 
     def fill(self, step: int, scale: float = 1.0) -> np.ndarray:
-        """New gradients; their sum."""
+        """Fill in new gradients, and return their sum."""
         rng = np.random.default_rng(step)
         for grad in self.grads:
             grad[:] = rng.standard_normal(N) * scale
@@ -74,8 +74,8 @@ class Piece:
         return [feedback.residual_N.tobytes(), feedback.velocity_N.tobytes()]
 
 
-def close(found: np.ndarray, expected: np.ndarray) -> None:
-    np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-5)
+def close(actual: np.ndarray, expected: np.ndarray) -> None:
+    np.testing.assert_allclose(actual, expected, rtol=1e-5, atol=1e-5)
 
 
 def pick(acc: np.ndarray, k: int) -> np.ndarray:
@@ -107,9 +107,9 @@ def test_many_steps_follow_the_formulas(rule, neighbours):
         np.testing.assert_array_equal(picked.indices_K, indices)
         sent = feedback.acc_N[indices].astype(np.float16).astype(np.float32)
         feedback.take(indices, sent)
-        whole = step == 7
-        feedback.commit(sent_all=whole)
-        book.commit(indices, sent, sent_all=whole)
+        dense = step == 7
+        feedback.commit(sent_all=dense)
+        book.commit(indices, sent, sent_all=dense)
         close(feedback.residual_N, book.residual)
         if rule.momentum:
             close(feedback.velocity_N, book.velocity)
@@ -200,7 +200,7 @@ def test_a_step_that_is_not_committed_leaves_no_trace(rule, value):
                 assert not piece.feedback.prepare_all()
             assert not piece.feedback.pick(Selector(N, BLOCK), 9).finite
             assert piece.memory() == before
-    # A finite step that another party refuses, with something taken out already:
+    # A finite step that another group skips, after values were already subtracted:
     piece.fill(98)
     piece.feedback.begin(0.1)
     assert piece.feedback.prepare_all()
@@ -281,7 +281,7 @@ def test_without_watch_the_norm_is_unknown_and_all_else_the_same():
 
 
 def test_residuals_are_never_rescaled():
-    """Units of the update: another lr changes nothing of what waits."""
+    """The residual is in units of the update, so another learning rate does not change it."""
     piece = Piece(LocalRule())
     waiting = np.zeros(N)
     for step, lr in enumerate((1.0, 1e-3, 7.0, 0.0, 0.5)):

@@ -1,4 +1,4 @@
-"""Error feedback of tensors follows the same rule; whole exchanges that use it, run on the host."""
+"""GPU error feedback, run on CPU tensors, matches the NumPy version, also in full exchanges."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def test_it_follows_the_rule_of_the_host(rule):
             feedback.take(picked.indices_K, picked.values_K * np.float32(0.99))
             if step != 5:
                 feedback.commit(sent_all=step == 8)
-        for mine, theirs in zip(host.stored(), device.stored(), strict=True):
-            torch.testing.assert_close(mine, theirs, rtol=1e-6, atol=1e-7)
+        for on_device, theirs in zip(host.stored(), device.stored(), strict=True):
+            torch.testing.assert_close(on_device, theirs, rtol=1e-6, atol=1e-7)
         assert device.residual_sq == pytest.approx(host.residual_sq, rel=1e-4)
 
 
@@ -66,7 +66,7 @@ def test_values_that_are_not_finite_are_seen():
 
 def test_a_resumed_run_picks_the_same_entries():
     """Also where the sample misses, as here where every seventh entry is large."""
-    n, k, found = 200_000, 2_000, []
+    n, k, results = 200_000, 2_000, []
     grad_N = torch.zeros(n)
     for first in (0, 3):
         feedback = DeviceFeedback(
@@ -75,9 +75,9 @@ def test_a_resumed_run_picks_the_same_entries():
         for step in range(first, 5):
             grad_N.copy_(torch.arange(n) % 7 == 0)
             feedback.begin(1.0, step=step)
-            found.append(feedback.pick(Selector(n), k).indices_K)
-    assert len({picked.tobytes() for picked in found[:5]}) > 1
-    np.testing.assert_array_equal(found[4], found[-1])
+            results.append(feedback.pick(Selector(n), k).indices_K)
+    assert len({picked.tobytes() for picked in results[:5]}) > 1
+    np.testing.assert_array_equal(results[4], results[-1])
 
 
 @pytest.mark.parametrize("algorithm", ["gather", "exclusive", "owner"])
@@ -103,10 +103,10 @@ def test_an_exchange_of_tensors_equals_that_of_the_host(algorithm, gives, optimi
             exchange.look_back()
             assert exchange.finish()
             exchange.apply(keep=True)
-        found = flat.params_P.clone(), flat.grads_P.clone()
+        results = flat.params_P.clone(), flat.grads_P.clone()
         residual = exchange.state().tensors["residual"].tensor.clone()
         exchange.close()
-        return *found, residual
+        return *results, residual
 
     expected = run_threads(3, rank_program)
     monkeypatch.setattr(ExchangeContext, "on_host", False)

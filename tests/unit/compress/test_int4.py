@@ -1,4 +1,4 @@
-"""Vectors in few bits: what is written and what stays are the vector, to the same bits by numba."""
+"""4-bit quantization: message plus residual equals the vector, and numba matches bitwise."""
 
 import numpy as np
 import pytest
@@ -55,14 +55,14 @@ def test_what_is_not_finite_reaches_every_reader(bad):
 @pytest.mark.parametrize("to_zero", [False, True])
 def test_compiled_code_gives_the_same_bits(to_zero):
     x = heavy_tailed(200 * CHUNK).numpy()
-    found = []
+    results = []
     for form in (int4, int4_numba):
         left, out = x.copy(), np.ones_like(x)
         scales, codes = np.empty(200, np.int16), np.empty((200, CODE_BYTES), np.uint8)
         form.write(left, scales, codes)
         form.add(out, scales, codes, to_zero)
-        found.append([part.tobytes() for part in (left, scales, codes, out)])
-    assert found[0] == found[1]
+        results.append([part.tobytes() for part in (left, scales, codes, out)])
+    assert results[0] == results[1]
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,9 @@ def warnings_in(capsys):
 
 def assert_one_warning(capsys, expected, cause="numba is not installed"):
     (line,) = warnings_in(capsys)
-    assert all(words in line for words in (*expected, cause, "pip install --upgrade numba")), line
+    assert all(
+        fragment in line for fragment in (*expected, cause, "pip install --upgrade numba")
+    ), line
 
 
 def attached(exchange, models=1):
@@ -74,7 +76,7 @@ def attached(exchange, models=1):
 
 def test_numba_is_a_requirement_and_the_released_extra_remains():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert any(one.startswith("numba>=") and ";" not in one for one in project["dependencies"])
+    assert any(item.startswith("numba>=") and ";" not in item for item in project["dependencies"])
     assert "numba" in project["optional-dependencies"]
 
 
@@ -85,7 +87,7 @@ def test_small_models_are_quantized_by_the_kernel_too():
 
 def test_no_kernel_is_cached_on_disk():
     for module in (int4_numba, topk_select_numba):
-        kernels = [one for one in vars(module).values() if hasattr(one, "py_func")]
+        kernels = [item for item in vars(module).values() if hasattr(item, "py_func")]
         assert kernels
         assert all(kernel.stats.cache_path is None for kernel in kernels)
 
@@ -133,15 +135,15 @@ def test_a_disabled_compiler_is_reported(capsys, monkeypatch):
 
 
 def test_an_import_that_fails_on_another_node_is_reported(capsys, monkeypatch):
-    here, import_module = threading.local(), importlib.import_module
+    local, import_module = threading.local(), importlib.import_module
 
     def failing(name, *rest):
-        if name == "numba" and here.rank == 1:
+        if name == "numba" and local.rank == 1:
             raise OSError("libllvmlite.so is missing")
         return import_module(name, *rest)
 
     def rank_program(comm):
-        here.rank, model = comm.rank, nn.Linear(200, 200)
+        local.rank, model = comm.rank, nn.Linear(200, 200)
         hpctrain.attach(model, None, Dense(wire_dtype="int4"), comm).join()
         return comm.topology.hosts[1]
 

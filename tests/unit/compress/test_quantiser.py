@@ -1,4 +1,4 @@
-"""Few bits per entry: what is read is what the formulas say, in as many bytes as stated."""
+"""Sign and QSGD quantization decode to the values of the formulas, in the stated bytes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def padded(levels, x):
 
 
 def round_trip(levels, x, seed=0):
-    """(what everybody reads, the message)."""
+    """Encode and decode a vector; return the decoded values and the message."""
     message = np.zeros(levels.message_bytes, np.uint8)
     levels.write(padded(levels, x), message, random_for(seed))
     read = np.full(levels.padded, np.nan, np.float32)

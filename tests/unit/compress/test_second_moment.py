@@ -1,4 +1,4 @@
-"""AdamW before selection moves parameters as torch's does, where everything is sent."""
+"""AdamW before top-k selection matches torch's AdamW when everything is sent."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def test_it_is_torchs_adamw_also_of_parameters_reached_now_and_then(on_host, bet
         looked = feedback.sample(slice(1, None, 3)).copy()
         update = torch.from_numpy(feedback.total()[0].copy())
         np.testing.assert_allclose(looked, update[1::3], rtol=1e-5, atol=1e-7)
-        kept = [WHERE[position] for position in missed]
-        feedback.commit(sent_all=True, kept=kept)
+        frozen = [WHERE[position] for position in missed]
+        feedback.commit(sent_all=True, kept=frozen)
         updates += 1.0
         for position in missed:
             updates[position] -= 1.0

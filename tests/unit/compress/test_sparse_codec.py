@@ -1,4 +1,4 @@
-"""Slots bring back what they said they would, and refuse everything else."""
+"""Sparse messages decode to the values that encoding returned, and corrupt ones are refused."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def slot_of(n: int, capacity: int, coding: Coding) -> tuple[Slot, np.ndarray]:
 
 
 def worst_error(coding: Coding, values_K: np.ndarray) -> np.ndarray:
-    """What the module's text promises for each value."""
+    """Return the documented error bound of each value."""
     magnitudes = np.abs(values_K.astype(np.float64))
     if coding.value == "float32" or not len(values_K):
         return np.zeros(len(values_K))
@@ -59,8 +59,8 @@ def test_what_is_read_is_what_write_returned(coding):
             slot, _ = slot_of(n, count, coding)
             header = Header(residual_sq=2.5, wanted=77)
             written = slot.write(3, 5, picked, header)
-            found, indices, values = slot.read(3, 5)
-            assert found == header
+            decoded, indices, values = slot.read(3, 5)
+            assert decoded == header
             np.testing.assert_array_equal(
                 indices, picked.indices_K if coding.index != "none" else []
             )

@@ -1,4 +1,4 @@
-"""Selection is the exact top k, at every shape of vector, and sees every inf and NaN."""
+"""Top-k selection is exact for every kind of vector, and detects every inf and NaN."""
 
 from __future__ import annotations
 
@@ -82,10 +82,10 @@ def test_blocks_are_prepared_once_in_order_even_when_the_threshold_is_missed():
     n = 200_000
     x_N = np.zeros(n, np.float32)
     source_N = heavy_tailed(n)
-    seen = []
+    prepared = []
 
     def prepare(start: int, stop: int) -> None:
-        seen.append((start, stop))
+        prepared.append((start, stop))
         x_N[start:stop] += source_N[start:stop]
 
     def misleading(where: slice) -> np.ndarray:
@@ -94,7 +94,7 @@ def test_blocks_are_prepared_once_in_order_even_when_the_threshold_is_missed():
     picked = Selector(n).pick(x_N, 100, sample=misleading, prepare=prepare)
     np.testing.assert_array_equal(x_N, source_N)
     np.testing.assert_array_equal(picked.indices_K, expected(source_N, 100))
-    assert seen == [(a, min(a + BLOCK, n)) for a in range(0, n, BLOCK)]
+    assert prepared == [(a, min(a + BLOCK, n)) for a in range(0, n, BLOCK)]
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])

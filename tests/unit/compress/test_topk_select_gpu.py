@@ -1,4 +1,4 @@
-"""The selection for GPUs, run on the host: sizes are fixed, and it is the top k but for misses."""
+"""GPU top-k selection, run on the CPU: static shapes, and exact unless the threshold misses."""
 
 from __future__ import annotations
 

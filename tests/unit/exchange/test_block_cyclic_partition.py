@@ -1,4 +1,4 @@
-"""A vector shared out in blocks: what each part gets, and where it lies."""
+"""The block-cyclic partition covers a vector, and converts indices in both directions."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ def test_buckets_cover_every_entry_once_in_reverse(sizes, itemsize, bucket_bytes
     names = [f"p{i}" for i in range(len(sizes))]
     buckets = make_buckets(names, sizes, itemsize, bucket_bytes)
     stop = sum(sizes)
-    seen = []
+    covered = []
     for index, bucket in enumerate(buckets):
         assert bucket.index == index
         assert bucket.stop == stop
@@ -23,9 +23,9 @@ def test_buckets_cover_every_entry_once_in_reverse(sizes, itemsize, bucket_bytes
         if len(bucket.parameters) > 1:
             assert (bucket.stop - bucket.start) * itemsize <= bucket_bytes
         stop = bucket.start
-        seen += bucket.parameters
+        covered += bucket.parameters
     assert stop == 0
-    assert seen == list(reversed(range(len(sizes))))
+    assert covered == list(reversed(range(len(sizes))))
 
 
 def test_name_tells_the_ends():
@@ -40,8 +40,8 @@ def test_a_large_parameter_has_a_bucket_of_its_own():
 
 @given(SIZES, st.sampled_from([4, 8]), st.integers(8, 40_000))
 def test_parts_of_large_buckets_cover_them_in_equal_pieces(sizes, itemsize, bucket_bytes):
-    whole = make_buckets([f"p{i}" for i in range(len(sizes))], sizes, itemsize, bucket_bytes)
-    parts = cut_large(whole, itemsize, bucket_bytes)
+    unsplit = make_buckets([f"p{i}" for i in range(len(sizes))], sizes, itemsize, bucket_bytes)
+    parts = cut_large(unsplit, itemsize, bucket_bytes)
     assert [part.index for part in parts] == list(range(len(parts)))
     stop = sum(sizes)
     for part in parts:
@@ -49,15 +49,15 @@ def test_parts_of_large_buckets_cover_them_in_equal_pieces(sizes, itemsize, buck
         assert (part.stop - part.start) * itemsize <= bucket_bytes
         stop = part.start
     assert stop == 0
-    for bucket in whole:
+    for bucket in unsplit:
         lengths = [p.stop - p.start for p in parts if p.parameters == bucket.parameters]
         assert sum(lengths) == bucket.stop - bucket.start
         assert max(lengths) - min(lengths) <= 1
 
 
 def test_parts_are_named():
-    (whole,) = make_buckets(["weight"], [10], 4, 20)
-    assert [part.name for part in cut_large([whole], 4, 20)] == [
+    (unsplit,) = make_buckets(["weight"], [10], 4, 20)
+    assert [part.name for part in cut_large([unsplit], 4, 20)] == [
         "weight, part 1 of 2",
         "weight, part 2 of 2",
     ]

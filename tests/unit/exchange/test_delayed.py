@@ -1,4 +1,4 @@
-"""What is the delayed exchange's own: when a sum comes out, and what it says of it."""
+"""The delayed exchange: when each sum is applied, and which states and loops it refuses."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_sums_of_a_gpu_travel_from_memory_that_it_reaches_by_itself(monkeypatch)
 
     with one_gpu(monkeypatch) as gpu:
         run_threads(2, rank_program)
-    assert gpu.pinned == 2 * 3  # two sums under way, and one that is being replaced
+    assert gpu.pinned == 2 * 3  # two sums in flight, and one that is being replaced
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 3e38])

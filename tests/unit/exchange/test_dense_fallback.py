@@ -1,4 +1,4 @@
-"""Top-k or dense sums, by the seconds of exchanges."""
+"""The choice between top-k and a dense all-reduce follows the measured times."""
 
 import pytest
 
@@ -7,19 +7,19 @@ from hpctrain.transport.threads import run_threads
 
 
 def forms_of_steps(seconds, steps):
-    """Whether each step was dense; `seconds(step, dense)` are those of the slower of two ranks."""
+    """Return True for each dense step; `seconds(step, dense)` is the slower rank's time."""
 
     def program(comm):
-        switch, found = Switch(1.1, 0.01, 1, comm), []
+        switch, modes = Switch(1.1, 0.01, 1, comm), []
         for step in range(steps):
-            found.append(switch.whole[0])
-            step_s = seconds(step, found[-1]) * (1.0 if comm.rank else 0.5)
+            modes.append(switch.whole[0])
+            step_s = seconds(step, modes[-1]) * (1.0 if comm.rank else 0.5)
             switch.learn(step_s, [step_s], [0.0])
-        return found
+        return modes
 
-    one, other = run_threads(2, program)
-    assert one == other
-    return one
+    first, other = run_threads(2, program)
+    assert first == other
+    return first
 
 
 @pytest.mark.parametrize("faster", [False, True])
@@ -28,13 +28,13 @@ def test_a_late_rank_in_a_step_of_a_trial_changes_no_choice(faster, late):
     def seconds(step, dense):
         return (1.0 if dense == faster else 3.0) + 100.0 * (step == late)
 
-    found = forms_of_steps(seconds, 800)
-    assert (not faster) in found[405:411]  # the retry
-    assert set(found[8:405] + found[411:]) == {faster}
+    modes = forms_of_steps(seconds, 800)
+    assert (not faster) in modes[405:411]  # the retry
+    assert set(modes[8:405] + modes[411:]) == {faster}
 
 
 def test_a_link_that_has_changed_changes_the_form():
-    found = forms_of_steps(lambda step, dense: 1.0 if dense == (step > 100) else 3.0, 800)
-    assert set(found[7:407]) == {False}
-    assert found[407:411] == [False, True, False, True]
-    assert set(found[411:]) == {True}
+    modes = forms_of_steps(lambda step, dense: 1.0 if dense == (step > 100) else 3.0, 800)
+    assert set(modes[7:407]) == {False}
+    assert modes[407:411] == [False, True, False, True]
+    assert set(modes[411:]) == {True}

@@ -1,4 +1,4 @@
-"""How many entries to keep: formulas against brute force, optima, samples, edge cases, warm-up."""
+"""Density tuning and warm-up: formulas against brute force, optima, samples and edge cases."""
 
 import itertools
 import time
@@ -37,30 +37,30 @@ def curve(compressor, magnitudes):
 
 
 def decrease(g, step):
-    """Of f(x) = ||x||^2 / 2, whose gradient at x = g is g and whose L is 1, over ||g||^2 / 2."""
+    """Return a step's decrease of f(x) = ||x||^2 / 2 (L = 1) at x = g, relative to f(g)."""
     return (g @ g - (g - step) @ (g - step)) / (g @ g)
 
 
 def test_top_is_the_decrease_of_a_step_along_the_best_subset():
     g = np.random.default_rng(1).normal(size=8)
-    for count, found in enumerate(curve("top", np.abs(g)), start=1):
+    for count, actual in enumerate(curve("top", np.abs(g)), start=1):
         subsets = itertools.combinations(range(8), count)
-        kept = [np.isin(np.arange(8), subset) for subset in subsets]
-        assert found == pytest.approx(max(decrease(g, np.where(k, g, 0.0)) for k in kept))
+        masks = [np.isin(np.arange(8), subset) for subset in subsets]
+        assert actual == pytest.approx(max(decrease(g, np.where(k, g, 0.0)) for k in masks))
 
 
 def test_sign_is_the_decrease_of_the_best_step_along_the_signs():
     g = np.random.default_rng(2).normal(size=40)
     order = np.argsort(-np.abs(g))
-    for count, found in enumerate(curve("sign", np.abs(g)), start=1):
+    for count, actual in enumerate(curve("sign", np.abs(g)), start=1):
         q = np.zeros(40)
         q[order[:count]] = np.sign(g[order[:count]])
         scales = np.linspace(0.2, 3.0, 2801)
-        assert found == pytest.approx(max(decrease(g, s * q) for s in scales), abs=1e-6)
+        assert actual == pytest.approx(max(decrease(g, s * q) for s in scales), abs=1e-6)
 
 
 def water_filling(g, count):
-    """The chances by bisection on lambda; they sum to count."""
+    """Find the probabilities that sum to `count` by bisection on lambda."""
     low, high = 0.0, count / g[g > 0].min() + 1.0
     for _ in range(200):
         middle = (low + high) / 2
@@ -74,10 +74,10 @@ def water_filling(g, count):
 def test_stochastic_follows_from_the_chances_found_by_bisection():
     g = np.sort(heavy_tailed(60, seed=3))[::-1].astype(np.float64)
     counts = np.array([0.3, 1.0, 2.5, 7.0, 20.0, 59.0, 60.0])
-    for count, found in zip(counts, descent("stochastic", g, counts), strict=True):
+    for count, actual in zip(counts, descent("stochastic", g, counts), strict=True):
         chances = water_filling(g, count)
         assert chances.sum() == pytest.approx(count)
-        assert found == pytest.approx((g @ g) / (g * g / chances).sum())
+        assert actual == pytest.approx((g @ g) / (g * g / chances).sum())
 
 
 def test_no_other_chances_of_the_same_sum_are_better():
@@ -115,8 +115,8 @@ def test_sign_is_best_where_the_next_is_half_the_mean(seed):
 
 
 def test_sign_may_have_two_maxima_and_the_higher_one_is_found():
-    for ones, best in ((50, 1), (1000, 1001)):
-        g = np.array([10.0] + [1.0] * ones)
+    for n_ones, best in ((50, 1), (1000, 1001)):
+        g = np.array([10.0] + [1.0] * n_ones)
         beta = curve("sign", g)
         assert beta[0] > beta[1] < beta[-1]
         assert best_count(g, len(g), "sign", BitCost(0.0, 1.0)) == best
@@ -128,7 +128,7 @@ def test_sign_may_have_two_maxima_and_the_higher_one_is_found():
     [
         BitCost(1.0, 512.0),
         PacketCost(4608.0, 512.0, 4096),
-        SecondCost(1e-4, 1e-8, compute_s=1e-3, rounds=2),
+        SecondCost(2e-4, 1e-8, compute_s=1e-3),
     ],
 )
 def test_best_count_is_the_best_of_all_counts(compressor, cost):
@@ -143,10 +143,10 @@ def test_best_count_is_the_best_of_all_counts(compressor, cost):
 
 def test_without_a_fixed_cost_one_entry_is_best_and_the_count_grows_with_it():
     g = heavy_tailed(2000)
-    found = [best_count(g, 2000, "top", BitCost(1.0, c0)) for c0 in (0.0, 1e2, 1e4, 1e6, 1e12)]
-    assert found[0] == 1
-    assert found == sorted(set(found))
-    assert found[-1] == 2000
+    actual = [best_count(g, 2000, "top", BitCost(1.0, c0)) for c0 in (0.0, 1e2, 1e4, 1e6, 1e12)]
+    assert actual[0] == 1
+    assert actual == sorted(set(actual))
+    assert actual[-1] == 2000
 
 
 def test_packets_are_filled():
@@ -247,26 +247,26 @@ def test_tuned_table_names_the_cost():
 
 def test_a_slower_network_sends_less():
     g = heavy_tailed(10_000)
-    found = [
+    actual = [
         best_count(g, 10_000, "top", SecondCost(1e-4, per_bit, compute_s=1e-3))
         for per_bit in (1e-6, 1e-8, 1e-10)
     ]
-    assert found == sorted(set(found))
+    assert actual == sorted(set(actual))
 
 
 def test_warmup_halves_twice_per_stage():
     warmup = Warmup(target=0.001, steps=8, volume=lambda density: 1.5 * density)
-    found = [warmup.density_at(step) for step in range(10)]
-    assert found == [0.25] * 2 + [0.0625] * 2 + [0.015625] * 2 + [0.00390625] * 2 + [0.001] * 2
+    actual = [warmup.density_at(step) for step in range(10)]
+    assert actual == [0.25] * 2 + [0.0625] * 2 + [0.015625] * 2 + [0.00390625] * 2 + [0.001] * 2
 
 
 def test_warmup_runs_dense_where_sparse_would_send_more():
     warmup = Warmup(target=0.01, steps=6, volume=lambda density: 32 * density)
-    found = [warmup.density_at(step) for step in range(7)]
-    assert found == [1.0] * 4 + [0.015625] * 2 + [0.01]
+    actual = [warmup.density_at(step) for step in range(7)]
+    assert actual == [1.0] * 4 + [0.015625] * 2 + [0.01]
 
 
 def test_warmup_without_steps_or_stages():
     assert Warmup(0.25, 0, lambda density: density).density_at(0) == 0.25
-    with pytest.raises(ValueError, match="warmup_steps = 5 has no effect"):
-        Warmup(0.25, 5, lambda density: density)
+    with pytest.raises(ValidationError, match="warmup_steps = 5 starts at 25%"):
+        Topk(density=0.25, warmup_steps=5)

@@ -1,4 +1,4 @@
-"""How many entries a tuned top-k exchange sends, in a run with other steps in between."""
+"""The density of a tuned top-k exchange, also across warm-up and dense steps."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from hpctrain.transport.threads import run_threads
 
 
 def densities(config, steps, ranks=3, whole=()):
-    """What each step sent, every rank a node of its own; those in `whole` find a sum faster."""
+    """Return each step's density, with one rank per node; `dense_steps` are forced dense."""
 
     def rank_program(comm):
         rig = Rig(comm, Row("tuned", config), [(300, 100)])
-        found = []
+        history = []
         for step in range(steps):
             if whole:
                 rig.exchange._choice._switch.whole = [step in whole]
             assert rig.step([gradient(comm.rank, step, rig.n)], 0.1)
-            found.append(rig.exchange.tally()["density"])
+            history.append(rig.exchange.tally()["density"])
         rig.exchange.close()
-        return found
+        return history
 
     return run_threads(ranks, rank_program, node_of=list(range(ranks)))[0]
 
@@ -41,9 +41,9 @@ def test_every_density_is_tuned(algorithm, density, highest):
 def test_sums_of_all_entries_in_between_leave_the_tuned_density(monkeypatch):
     monkeypatch.setattr(Switch, "learn", lambda *_: None)
     tune = Tuned(cost="bits", highest=0.5)
-    found = densities(Auto(density=0.1, dense_below=0, tune=tune), 7, whole=(3, 4))
-    assert (found[0], found[3:5]) == (0.1, [1.0, 1.0])
-    assert max(found[1:3] + found[5:]) < 0.01
+    history = densities(Auto(density=0.1, dense_below=0, tune=tune), 7, whole=(3, 4))
+    assert (history[0], history[3:5]) == (0.1, [1.0, 1.0])
+    assert max(history[1:3] + history[5:]) < 0.01
 
 
 def test_after_a_warm_up_that_sums_all_entries_comes_the_density():
@@ -56,12 +56,12 @@ def test_after_a_warm_up_that_sums_all_entries_comes_the_density():
         values="float32",
         tune=Tuned(cost="bits", highest=0.5),
     )
-    found = densities(config, 5, ranks=4)
-    assert found[:3] == [1.0, 1.0, 0.1]
-    assert max(found[3:]) < 0.01
+    history = densities(config, 5, ranks=4)
+    assert history[:3] == [1.0, 1.0, 0.1]
+    assert max(history[3:]) < 0.01
 
 
 def test_auto_compares_the_forms_when_the_warm_up_is_over():
-    found = densities(Auto(density=0.01, dense_below=0, warmup_steps=6), 12)
-    assert max(found[:11]) < 1.0
-    assert found[11] == 1.0
+    history = densities(Auto(density=0.01, dense_below=0, warmup_steps=6), 12)
+    assert max(history[:11]) < 1.0
+    assert history[11] == 1.0

@@ -1,4 +1,4 @@
-"""Every exchange on threads: what goes in comes out or waits, and all ranks agree."""
+"""The contract of every exchange on threads: gradients are conserved, and all ranks agree."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def spread(
     times: int = 1,
     layouts: list[list[int]] = LAYOUTS,
 ) -> list[object]:
-    """Every check of every row at some of the layouts, in turn."""
+    """Pair every check and case with some of the node layouts, in rotation."""
     cases = []
     for i, check in enumerate(checks):
         for j, row in enumerate(rows):
@@ -114,5 +114,5 @@ def test_without_feedback_nothing_waits_on_three_nodes() -> None:
 
 @pytest.mark.parametrize("mib", [0.0, -4.0])
 def test_dense_buckets_without_room_are_refused(mib: float) -> None:
-    with pytest.raises(ValueError, match="leaves no room for an entry; leave it out, or set"):
+    with pytest.raises(ValueError, match="is not positive; leave it out, or set"):
         Dense(bucket_mib=mib)

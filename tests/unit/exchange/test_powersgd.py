@@ -1,4 +1,4 @@
-"""What is PowerSGD's own: the textbook's numbers, its start, its bytes. The rest: contract."""
+"""PowerSGD beyond the common contract: the paper's algorithm, its dense start and its bytes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def row(**keys) -> Row:
 
 
 def pieces(vector):
-    """Each parameter's entries as a matrix."""
+    """Split a flat vector into one matrix per parameter."""
     bounds = np.cumsum([0, *map(math.prod, SHAPES)])
     return [
         vector[start:stop].reshape(shape[0], -1)
@@ -32,7 +32,7 @@ def pieces(vector):
 
 
 def textbook(size, steps, q_start):
-    """Algorithms 1 and 2 with sums, in float64, matrix by matrix: given gradient and residuals."""
+    """Run the paper's Algorithms 1 and 2 with sums in float64; return gradients and residuals."""
     qs, at = [], 0
     for _, columns in FACTORED:
         qs.append(q_start[at : at + 2 * columns].reshape(columns, 2).astype(np.float64))
@@ -42,19 +42,19 @@ def textbook(size, steps, q_start):
     for step in range(steps):
         n = sum(map(math.prod, SHAPES))
         grads = [pieces(gradient(rank, step, n).astype(np.float64)) for rank in range(size)]
-        given = [sum(parts) for parts in zip(*grads, strict=True)]
+        output = [sum(parts) for parts in zip(*grads, strict=True)]
         for number, position in enumerate((0, 2, 4)):
             accs = [grads[rank][position] + residuals[rank][number] for rank in range(size)]
             start = np.linalg.qr(qs[number])[0]
             p = np.linalg.qr(sum(acc @ start for acc in accs))[0]
-            own = [acc.T @ p for acc in accs]
-            qs[number] = sum(own)
-            given[position] = p @ qs[number].T
+            q_local = [acc.T @ p for acc in accs]
+            qs[number] = sum(q_local)
+            output[position] = p @ qs[number].T
             for rank in range(size):
-                residuals[rank][number] = accs[rank] - p @ own[rank].T
-        flat = np.concatenate([part.reshape(-1) for part in given])
-        kept = [np.concatenate([m.reshape(-1) for m in mine]) for mine in residuals]
-        history.append((flat, kept))
+                residuals[rank][number] = accs[rank] - p @ q_local[rank].T
+        flat = np.concatenate([part.reshape(-1) for part in output])
+        residual_history = [np.concatenate([m.reshape(-1) for m in local]) for local in residuals]
+        history.append((flat, residual_history))
     return history
 
 
@@ -67,9 +67,11 @@ def test_equals_the_textbook(size):
 
     expected = textbook(size, 6, run_threads(1, start)[0])
     for rank, history in enumerate(run_threads(size, lambda comm: train(comm, row(), 6, SHAPES))):
-        for (given, residual), (wanted, kept) in zip(history, expected, strict=True):
-            assert_close(given, wanted, 1e-5)
-            assert_close(residual, kept[rank], 1e-5)
+        for (output, residual), (reference, residual_history) in zip(
+            history, expected, strict=True
+        ):
+            assert_close(output, reference, 1e-5)
+            assert_close(residual, residual_history[rank], 1e-5)
 
 
 @pytest.mark.parametrize("size", [2, 3])
@@ -79,8 +81,8 @@ def test_the_first_steps_are_plain_sums(size):
         for step in range(4):
             before = rig.exchange.state().tensors["q"].tensor.clone()
             assert rig.step([gradient(comm.rank, step, rig.n)])
-            given, exact = rig.flat.grads_P.numpy(), summed(comm, step, rig.n)
-            assert np.allclose(given, exact, atol=1e-5 * size) == (step < 3)
+            output, exact = rig.flat.grads_P.numpy(), summed(comm, step, rig.n)
+            assert np.allclose(output, exact, atol=1e-5 * size) == (step < 3)
             assert before.equal(rig.exchange.state().tensors["q"].tensor) == (step < 3)
 
     run_threads(size, rank_program)

@@ -1,4 +1,4 @@
-"""What is the quantised exchange's own: the textbook's numbers, its scales, its bytes."""
+"""The quantized exchange beyond the common contract: its formulas, its scales and its bytes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def row(coding, **keys) -> Row:
 
 
 def quantised(x, coding, draws):
-    """What a rank sends, by the formulas, in float64."""
+    """Return the values that a rank sends according to the formulas, in float64."""
     sent = np.zeros(len(x))
     for start in range(0, len(x), CHUNK):
         part = x[start : start + CHUNK]
@@ -55,8 +55,8 @@ def test_equals_the_textbook(size, coding):
             expected[COARSE] += sent
             residuals[rank] = acc - sent
         for rank, history in enumerate(results):
-            given, residual = history[step]
-            assert_close(given, expected, 5e-6)
+            output, residual = history[step]
+            assert_close(output, expected, 5e-6)
             assert_close(residual, residuals[rank], 5e-6)
 
 
@@ -73,13 +73,13 @@ def test_residuals_stay_bounded(coding):
 def test_without_feedback_every_step_stands_alone(coding):
     def rank_program(comm):
         rig = Rig(comm, row(coding, feedback=False), SHAPES)
-        given = []
+        output = []
         for _ in range(2):
             assert rig.step([gradient(comm.rank, 0, rig.n)])
-            given.append(rig.flat.grads_P.numpy().copy())
+            output.append(rig.flat.grads_P.numpy().copy())
         assert not rig.exchange.state().tensors
         assert rig.exchange.state().counters == {"steps": 2}
-        return given
+        return output
 
     for first, second in run_threads(2, rank_program):
         assert coding[0] == "qsgd" or np.array_equal(first, second)

@@ -67,10 +67,10 @@ def unclipped(weight, limit):
 
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_the_residual_of_an_outlier_is_scaled_as_its_gradient_was(name):
-    norms, whole = loop(EXCHANGES[name], unclipped, [1, 1e6])
+    norms, reference = loop(EXCHANGES[name], unclipped, [1, 1e6])
     _, scaled = loop(EXCHANGES[name], by_norm, [1, 1e6])
-    assert whole.norm() > 1e5
-    torch.testing.assert_close(scaled, whole * 200.0 / norms[-1])
+    assert reference.norm() > 1e5
+    torch.testing.assert_close(scaled, reference * 200.0 / norms[-1])
 
 
 @pytest.mark.parametrize(
@@ -86,9 +86,9 @@ def test_the_gradients_after_clipped_outliers_are_their_own(clip, scale):
 
 
 def test_mild_clipping_and_a_loss_scale_leave_the_residual_alone():
-    _, whole = loop(INT4, unclipped, [1] * 4)
-    assert torch.equal(loop(INT4, by_norm, [1] * 4, limit=30.0)[1], whole)
-    assert torch.equal(loop(INT4, unclipped, [1] * 4, scale=1024.0)[1], whole)
+    _, reference = loop(INT4, unclipped, [1] * 4)
+    assert torch.equal(loop(INT4, by_norm, [1] * 4, limit=30.0)[1], reference)
+    assert torch.equal(loop(INT4, unclipped, [1] * 4, scale=1024.0)[1], reference)
 
 
 def test_a_sample_of_a_long_sparse_gradient_shows_the_factor():
@@ -119,8 +119,8 @@ def factor_of_residual(clipping, norm):
 
 def test_a_run_that_clips_every_step_keeps_its_error_feedback_also_after_a_resume():
     first, resumed = ResidualClipping(WithResidual()), ResidualClipping(WithResidual())
-    found = [factor_of_residual(first, norm) for norm in (8.0, 8.0, 8.0, 12.0, 8.0)]
-    assert found == [1 / 8, 1 / 4, 1.0, 1.0, 1.0]
+    factors = [factor_of_residual(first, norm) for norm in (8.0, 8.0, 8.0, 12.0, 8.0)]
+    assert factors == [1 / 8, 1 / 4, 1.0, 1.0, 1.0]
     resumed.load_state(first.state())
     assert [factor_of_residual(resumed, norm) for norm in (8.0, 64.0)] == [1.0, 1 / 8]
 

@@ -39,7 +39,7 @@ def train(config, rates, *, dtype=torch.float64, start=0, flat=None, optimiser=N
 
 
 def decay_groups(module, weight_decay):
-    """What the docstring says: only parameters of two or more dimensions decay."""
+    """Return torch parameter groups in which only parameters of 2 or more dimensions decay."""
     return [
         {"params": [p for p in module.parameters() if p.ndim >= 2], "weight_decay": weight_decay},
         {"params": [p for p in module.parameters() if p.ndim < 2], "weight_decay": 0.0},
@@ -90,8 +90,8 @@ def test_what_a_loss_reaches_late_stays_until_then_as_in_plain_torch(config, pla
     flat, module = FlatModel(make()), make()
     optimiser, reference = config.build(flat), plain(module)
     for step in steps:
-        for one in (flat, reference):
-            one.zero_grad()
+        for item in (flat, reference):
+            item.zero_grad()
         loss(flat.module, step).backward()
         optimiser.step(0.1, unreached=late if step == 2 else ())
         loss(module, step).backward()
@@ -223,14 +223,14 @@ def test_a_zero_rate_changes_nothing_but_the_memory():
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("stop", [0, 3])
 def test_a_loaded_state_continues_bitwise(config, dtype, stop):
-    whole, whole_optimiser = train(config, RATES, dtype=dtype)
+    uninterrupted, whole_optimiser = train(config, RATES, dtype=dtype)
     half, half_optimiser = train(config, RATES[:stop], dtype=dtype)
     fresh = FlatModel(make(dtype, seed=9))
     fresh_optimiser = config.build(fresh)
     fresh.load_state(half.state())
     fresh_optimiser.load_state(half_optimiser.state())
     train(config, RATES[stop:], start=stop, flat=fresh, optimiser=fresh_optimiser)
-    assert torch.equal(fresh.params_P, whole.params_P)
+    assert torch.equal(fresh.params_P, uninterrupted.params_P)
     ours, theirs = fresh_optimiser.state().tensors, whole_optimiser.state().tensors
     assert ours.keys() == theirs.keys()
     for name, placed in ours.items():
@@ -375,8 +375,8 @@ def test_an_optimiser_of_torchs_with_groups_and_what_it_remembers():
     second = small_steps(again)
     second.load_state(first.state())
     train(None, RATES[3:], start=3, flat=again, optimiser=second)
-    for own, expected in zip(again.parameters, module.parameters(), strict=True):
-        torch.testing.assert_close(own, expected, rtol=1e-13, atol=1e-13)
+    for reference, expected in zip(again.parameters, module.parameters(), strict=True):
+        torch.testing.assert_close(reference, expected, rtol=1e-13, atol=1e-13)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Optimisers of the user's own, which remember more than something of each parameter."""
+"""User-defined optimizers with state outside `state[parameter]`, and Muon groups."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 class Slowing(torch.optim.Optimizer):
-    """Counts in its groups, as apex's FusedAdam and Prodigy, and beside them, as MADGRAD."""
+    """Keeps counters in its groups, like apex's FusedAdam and Prodigy, and outside like MADGRAD."""
 
     def __init__(self, params, lr=1.0, decay=0.0):
         assert lr > 0.0, "as lion_pytorch has it"
@@ -60,9 +60,9 @@ def train(folder, steps, ranks=2, apart=True, **table):
 
 
 def test_what_it_counts_goes_on_after_a_resume(tmp_path):
-    whole = train(tmp_path / "whole", 12)
+    uninterrupted = train(tmp_path / "whole", 12)
     train(tmp_path / "parts", 6)
-    assert train(tmp_path / "parts", 12) == whole
+    assert train(tmp_path / "parts", 12) == uninterrupted
 
 
 def test_a_setting_that_is_changed_for_a_resume_holds():
@@ -112,43 +112,45 @@ def test_after_a_reset_it_counts_from_the_start():
 
 
 @pytest.mark.parametrize(
-    ("table", "most"),
+    ("table", "atol"),
     [({"kind": "torch.optim:AdamW", "args": {"weight_decay": 0.0}}, 0.0),
      ({"kind": "adamw", "weight_decay": 0.0}, 1e-5)],
 )  # fmt: skip
-def test_muon_for_the_matrices_and_adamw_for_the_rest_are_torchs_own(table, most, torchs_muon):
+def test_muon_for_the_matrices_and_adamw_for_the_rest_are_torchs_own(table, atol, torchs_muon):
     def model():
         torch.manual_seed(0)
         return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Linear(8, 3))
 
-    flat, own = FlatModel(model()), model()
+    flat, reference = FlatModel(model()), model()
     config = TypeAdapter(OptimiserConfig).validate_python(table | {"group": [MUON]})
     optimiser = config.build(flat)
-    muon = torchs_muon([own[0].weight, own[2].weight], momentum=0.9)
-    adamw = torch.optim.AdamW([own[0].bias, own[2].bias, *own[3].parameters()], weight_decay=0.0)
+    muon = torchs_muon([reference[0].weight, reference[2].weight], momentum=0.9)
+    adamw = torch.optim.AdamW(
+        [reference[0].bias, reference[2].bias, *reference[3].parameters()], weight_decay=0.0
+    )
     for step in range(5):
         inputs, lr = torch.randn(4, 6, generator=torch.Generator().manual_seed(step)), 0.1 / 2**step
         flat.zero_grad()
-        own.zero_grad()
-        for module in (flat.module, own):
+        reference.zero_grad()
+        for module in (flat.module, reference):
             module(inputs).square().sum().backward()
         optimiser.step(lr)
         muon.param_groups[0]["lr"], adamw.param_groups[0]["lr"] = 5.0 * lr, lr
         muon.step()
         adamw.step()
-    for mine, theirs in zip(flat.parameters, own.parameters(), strict=True):
-        torch.testing.assert_close(mine, theirs, rtol=0, atol=most)
+    for ours, theirs in zip(flat.parameters, reference.parameters(), strict=True):
+        torch.testing.assert_close(ours, theirs, rtol=0, atol=atol)
 
 
 def orthogonal(matrix):
-    found = torch.zeros_like(matrix)
-    add_orthogonal(found, matrix, beta=1.0, alpha=1.0)
-    return found
+    result = torch.zeros_like(matrix)
+    add_orthogonal(result, matrix, beta=1.0, alpha=1.0)
+    return result
 
 
 @pytest.fixture
 def torchs_muon(monkeypatch):
-    """With the matrices of this one: it makes five other steps, in bfloat16."""
+    """Patch torch's Muon to orthogonalize like ours; it normally runs five bfloat16 steps."""
     monkeypatch.setattr(
         torch.optim._muon, "_zeropower_via_newtonschulz", lambda matrix, *_: orthogonal(matrix)
     )
@@ -160,41 +162,41 @@ def torchs_muon(monkeypatch):
 def test_an_orthogonal_update_keeps_singular_vectors_and_has_values_near_1(m, n, size):
     matrix = torch.randn(m, n, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     left, _, right = torch.linalg.svd(matrix, full_matrices=False)
-    found = left.T @ orthogonal(size * matrix) @ right.T
-    values = found.diagonal()
-    torch.testing.assert_close(found, torch.diag(values))
+    result = left.T @ orthogonal(size * matrix) @ right.T
+    values = result.diagonal()
+    torch.testing.assert_close(result, torch.diag(values))
     assert 0.3 < values.min() < values.max() < 1.7
 
 
 @pytest.mark.parametrize("smallest", [1.0, 0.1, 0.003])
 def test_steps_in_bfloat16_find_the_same(smallest):
-    """As on a GPU, for a matrix with one large singular value too."""
+    """The GPU path matches the CPU path, also for a matrix with one large singular value."""
     random = torch.Generator().manual_seed(0)
     left, _ = torch.linalg.qr(torch.randn(64, 64, generator=random))
     right, _ = torch.linalg.qr(torch.randn(96, 64, generator=random))
     values = torch.full((64,), smallest)
     values[0] = 1.0
     matrix = left @ torch.diag(values) @ right.T
-    found = torch.linalg.svdvals(_by_steps(matrix.bfloat16()).float())
+    result = torch.linalg.svdvals(_by_steps(matrix.bfloat16()).float())
     expected = torch.linalg.svdvals(orthogonal(matrix))
-    assert found.max() < 1.8
-    assert found.median() == pytest.approx(expected.median().item(), rel=0.1)
+    assert result.max() < 1.8
+    assert result.median() == pytest.approx(expected.median().item(), rel=0.1)
 
 
 @pytest.mark.parametrize("nesterov", [True, False])
 def test_muon_is_torchs_but_for_the_steps(nesterov, torchs_muon):
     torch.manual_seed(0)
-    flat, own = FlatModel(nn.Linear(8, 4, bias=False)), nn.Linear(8, 4, bias=False)
-    own.weight.data.copy_(flat.params_P.view(4, 8))
+    flat, reference = FlatModel(nn.Linear(8, 4, bias=False)), nn.Linear(8, 4, bias=False)
+    reference.weight.data.copy_(flat.params_P.view(4, 8))
     keys = {"momentum": 0.8, "nesterov": nesterov, "weight_decay": 0.3}
     muon = MuonOptimiser(flat, [0], lr_scale=0.5, **keys)
-    theirs = torchs_muon(own.parameters(), lr=0.1, adjust_lr_fn="match_rms_adamw", **keys)
+    theirs = torchs_muon(reference.parameters(), lr=0.1, adjust_lr_fn="match_rms_adamw", **keys)
     for _ in range(4):
-        own.weight.grad = torch.randn(4, 8)
-        flat.grads_P.copy_(own.weight.grad.flatten())
+        reference.weight.grad = torch.randn(4, 8)
+        flat.grads_P.copy_(reference.weight.grad.flatten())
         muon.step(0.2)
         theirs.step()
-    torch.testing.assert_close(flat.params_P.view(4, 8), own.weight.data, rtol=0, atol=1e-6)
+    torch.testing.assert_close(flat.params_P.view(4, 8), reference.weight.data, rtol=0, atol=1e-6)
 
 
 def test_ranks_that_share_muons_matrices_find_what_each_finds_alone(tmp_path, monkeypatch):
@@ -211,11 +213,11 @@ def test_ranks_that_share_muons_matrices_find_what_each_finds_alone(tmp_path, mo
 def test_muon_and_adamw_go_on_after_a_resume(tmp_path, kind, muon):
     group = {"kind": muon, "match": ["hidden*.weight"]}
     both = {"kind": kind, "apart": False, "group": [group]}
-    whole = train(tmp_path / "whole", 12, **both)
+    uninterrupted = train(tmp_path / "whole", 12, **both)
     train(tmp_path / "parts", 6, **both)
     shutil.copytree(tmp_path / "parts", tmp_path / "alone")
-    assert train(tmp_path / "parts", 12, **both) == whole
-    assert train(tmp_path / "alone", 12, ranks=1, **both) == pytest.approx(whole, rel=1e-4)
+    assert train(tmp_path / "parts", 12, **both) == uninterrupted
+    assert train(tmp_path / "alone", 12, ranks=1, **both) == pytest.approx(uninterrupted, rel=1e-4)
     for group in ([], [{"kind": "torch.optim:SGD", "match": ["hidden*.weight"]}]):
         with pytest.raises(RankError, match="stored optimiser state"):
             train(tmp_path / "parts", 18, **both | {"group": group})
