@@ -1,4 +1,30 @@
-"""How parameters are reconciled now and then: the tables `[[sync]]`, one file per `kind`."""
+"""Parameter synchronization: local SGD and other methods that let replicas drift apart.
+
+A replica is a set of ranks with identical parameters. Each `[[sync]]` section configures one rule,
+which synchronizes a group of replicas every few steps (a synchronization round) or asynchronously.
+
+The methods, one file per `kind`:
+
+    average.py    local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimiser.py
+    leader.py     Leader SGD: elects the leader and pulls the other replicas towards it;
+                  leader_score.py computes the loss that the election compares
+    elastic.py    elastic averaging (EASGD)
+    downpour.py   DOWNPOUR; shares centre_variable.py with asynchronous EASGD
+    gossip.py     decentralized SGD; gossip_mixing.py builds the mixing matrices
+    fedaware.py   FedAWARE aggregation
+    qsparse.py    Qsparse-local-SGD (top-k of the parameter change)
+
+Shared by all methods:
+
+    config.py          the `[[sync]]` configuration sections
+    rule.py            the `Rule` interface and its base classes; start here to add a method
+    rule_chain.py      runs all configured rules at each training step
+    sync_schedule.py   decides when a synchronization round is due
+    replicas.py        assigns ranks to replicas, and replicas to groups
+    replica_group.py   collectives between the replicas of a group
+    payload.py         the flat vector of parameters, buffers and momentum that is communicated
+    eval_weights.py    swaps in the averaged weights for evaluation
+"""
 
 from __future__ import annotations
 

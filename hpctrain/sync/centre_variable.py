@@ -1,12 +1,13 @@
-"""A centre without a server: every member owns a piece of it and answers for that piece.
+"""A sharded parameter server for asynchronous EASGD and DOWNPOUR, hosted on the replicas.
 
-Messages are one piece each: a request (empty), the piece as it is now, or what is to reach it. A
-member asks all owners at once, and goes on training; when all pieces are there it has a centre each
-piece of which is some versions old at most. Nobody waits for anybody.
+Each replica owns one shard of the centre variable and serves requests for it. A message is a fetch
+request (empty), the current value of a shard, or an update to a shard. A replica requests all
+shards at once and keeps training. When all have arrived it has a copy of the centre in which each
+shard may be a few versions old. No replica ever waits for another.
 
-What reaches the centre of the parameters is added to it. A change of a buffer or of momentum may be
-older than what it would be added to, and a variance below zero; of these the centre gets the values
-themselves, and moves towards them.
+Parameter updates are added to the centre. For buffers and momentum a stale difference could produce
+invalid values, such as a negative variance, so replicas send the values themselves and the centre
+interpolates towards them.
 """
 
 from __future__ import annotations
@@ -26,18 +27,20 @@ _ASK, _PIECE, _ADD = 0, 1, 2
 
 
 class Centre:
-    """One member's piece of the centre, and its view of the whole. Collective to make.
+    """One replica's shard of the centre variable, and its last fetched copy of all shards.
+
+    Construction is collective over the group.
 
     Args:
-        members: The replicas.
-        start_N: (N,) where the centre starts, equal on all members.
-        n_params: How many of them are parameters; they come first.
-        share: How far the centre of the others moves to a member's values.
+        members: The replicas that share the centre variable.
+        start_N: (N,) initial value of the centre, identical on all replicas.
+        n_params: Number of leading elements that are parameters; buffers and momentum follow.
+        share: Interpolation weight with which buffers and momentum move to a replica's values.
 
     Attributes:
-        piece_K: The piece this member owns; live.
-        arrived_N: (N,) the last centre that came whole.
-        version: Additions that this member's piece has had.
+        piece_K: (K,) the shard that this replica owns, updated in place.
+        arrived_N: (N,) the most recently fetched copy of the centre.
+        version: Number of updates applied to this replica's shard.
     """
 
     def __init__(self, members: ReplicaGroup, start_N: Tensor, n_params: int, share: float) -> None:
@@ -55,94 +58,100 @@ class Centre:
 
     @property
     def asking(self) -> bool:
-        """Whether an answer is outstanding."""
+        """True while a fetch of the centre variable still waits for some shards."""
         return bool(self._missing)
 
     def ask(self) -> None:
-        """Ask every owner for its piece. Local, at most one question at a time."""
+        """Request every shard from its owner without blocking; one fetch at a time. Local."""
         assert not self._missing
         self._missing = set(range(self._members.size)) - {self._members.rank}
         for owner in self._missing:
             self._post(owner, _ASK, None)
 
-    def add(self, told_N: Tensor) -> None:
-        """Local; takes effect when the owners poll.
+    def add(self, update_N: Tensor) -> None:
+        """Send an update to all shard owners, who apply it when they next poll. Local.
 
         Args:
-            told_N: (N,) what to add to the parameters, and a member's values of the others.
+            update_N: (N,) increments for the parameters, then this replica's buffers and momentum.
         """
-        for owner, where in enumerate(self._where):
+        for owner, shard in enumerate(self._where):
             if owner == self._members.rank:
-                self._apply(told_N[where])
+                self._apply(update_N[shard])
             else:
-                self._post(owner, _ADD, told_N[where])
+                self._post(owner, _ADD, update_N[shard])
 
     def poll(self) -> bool:
-        """Collective over the replica. Answer and take what has arrived; waits for no other one.
+        """Serve requests and apply the updates that have arrived, without blocking.
+
+        Collective over the replica.
 
         Returns:
-            Whether an asked-for centre is now whole, in `arrived_N`.
+            True if this call completed a fetch; the centre is then in `fetched_N`.
         """
         return self._take(self._box.poll())
 
     def finish_pending(self) -> None:
-        """Collective. Every message that was posted is done with; a question is given up."""
+        """Process all in-flight messages and abandon a pending fetch. Collective over the group."""
+        # Twice: handling a request posts a reply, which must be received too.
         self._take(self._box.drain())
         self._take(self._box.drain())
         self._missing = set()
 
     def gather(self) -> Tensor:
-        """Collective, after `finish_pending`. (N,) the centre, equal on all members."""
-        whole_N = torch.zeros_like(self.arrived_N)
-        whole_N[self._mine] = self.piece_K
-        self._members.sum(whole_N.numpy())
-        return whole_N
+        """Return the full (N,) centre variable, identical on all replicas.
 
-    def load(self, whole_N: Tensor) -> None:
-        """Take a stored centre. Local."""
-        self.piece_K.copy_(whole_N[self._mine])
-        self.arrived_N.copy_(whole_N)
+        Call it after `drain_messages`. Collective over the group.
+        """
+        centre_N = torch.zeros_like(self.arrived_N)
+        centre_N[self._mine] = self.piece_K
+        self._members.sum(centre_N.numpy())
+        return centre_N
+
+    def load(self, centre_N: Tensor) -> None:
+        """Set the local shard and the fetched copy from a full (N,) centre variable. Local."""
+        self.piece_K.copy_(centre_N[self._mine])
+        self.arrived_N.copy_(centre_N)
 
     def _take(self, messages: list[tuple[int, np.ndarray]]) -> bool:
-        whole = False
+        """Handle requests, updates and shard replies; return True if a fetch completed."""
+        complete = False
         for source, payload in messages:
-            what, content = int(payload[0]), payload[8:].view(self._dtype())
-            if what == _ASK:
+            kind, content = int(payload[0]), payload[8:].view(self.piece_K.numpy().dtype)
+            if kind == _ASK:
                 self._post(source, _PIECE, self.piece_K)
-            elif what == _ADD:
+            elif kind == _ADD:
                 self._apply(torch.from_numpy(content))
             elif source in self._missing:
                 self.arrived_N[self._where[source]] = torch.from_numpy(content)
                 self._missing.remove(source)
                 if not self._missing:
                     self.arrived_N[self._mine] = self.piece_K
-                    whole = True
-        return whole
+                    complete = True
+        return complete
 
-    def _apply(self, told_K: Tensor) -> None:
-        added = self._added
-        self.piece_K[:added] += told_K[:added]
-        self.piece_K[added:].lerp_(told_K[added:], self._share)
+    def _apply(self, update_K: Tensor) -> None:
+        """Add an update to the local shard's parameters; interpolate its buffers and momentum."""
+        n_params = self._added
+        self.piece_K[:n_params] += update_K[:n_params]
+        self.piece_K[n_params:].lerp_(update_K[n_params:], self._share)
         self.version += 1
 
-    def _post(self, dest: int, what: int, content: Tensor | None) -> None:
+    def _post(self, dest: int, kind: int, content: Tensor | None) -> None:
+        """Send an 8-byte header with the message type, followed by the tensor's bytes."""
         body = b"" if content is None else content.contiguous().numpy().tobytes()
         message = np.empty(8 + len(body), np.uint8)
-        message[:8] = what
+        message[:8] = kind
         message[8:] = np.frombuffer(body, np.uint8)
         self._box.post(dest, message)
 
-    def _dtype(self) -> np.dtype:
-        return self.piece_K.numpy().dtype
-
 
 class CentredRule(PolledRule, ABC):
-    """What the rules around a centre share: ask for it, go on training, go by it when it has come.
+    """Base class of asynchronous rules that fetch the centre variable while training continues.
 
     Args:
-        period: Epoch -> this member's steps between two questions.
-        share: As of `Centre`.
-        context: What to work with.
+        period: Maps the epoch to this replica's number of steps between two fetches.
+        share: Interpolation weight with which the centre's buffers and momentum are updated.
+        context: The replica group and the payload.
     """
 
     def __init__(self, period: Callable[[float], int], share: float, context: RuleContext) -> None:
@@ -156,13 +165,19 @@ class CentredRule(PolledRule, ABC):
 
     @abstractmethod
     def follow(self, vector_N: Tensor) -> None:
-        """The centre has come, in `centre.arrived_N`: change (N,) parameters in place. Local."""
+        """Update the (N,) payload in place from the newly fetched centre variable. Local."""
 
     def push(self) -> None:
-        """Collective over the replica. What is to reach the centre before it is asked for."""
+        """Send this replica's update before a fetch starts; by default there is none.
+
+        Collective over the replica.
+        """
 
     def observe(self, at: StepInfo) -> None:
-        """As `Rule.observe`. Answer others; follow when the centre has come; ask in time."""
+        """Serve other replicas, apply a completed fetch, and start the next fetch when due.
+
+        Collective over the replica.
+        """
         if self.members.size == 1:
             return
         if self.centre.poll():
@@ -175,20 +190,29 @@ class CentredRule(PolledRule, ABC):
             self.centre.ask()
 
     def finish_pending(self) -> None:
-        """As `Rule.finish_pending`. A question under way is given up and asked again later."""
+        """Process all in-flight messages; a pending fetch is abandoned and repeated later.
+
+        Collective over the group.
+        """
         if self.members.size > 1:
             self.centre.finish_pending()
 
     def tally(self) -> dict[str, float]:
-        """As `Rule.tally`: this member's exchanges and what its piece of the centre was added."""
+        """Return the numbers of completed fetches and of updates to the local shard. Local."""
         return {"exchanges": self._exchanges, "centre_version": self.centre.version}
 
     def state(self) -> State:
-        """This member's piece of the centre. Local, after `finish_pending`."""
+        """Return this replica's shard of the centre variable; call after `finish_pending`.
+
+        Local.
+        """
         return State({"centre": Placed(self.centre.piece_K, "per_rank", "reset")})
 
     def load_state(self, state: State) -> None:
-        """Collective over the group. With other members the centre starts at their average."""
+        """Restore the centre variable; if the replicas changed, start it at their average.
+
+        Collective over the group.
+        """
         start_N = self._payload.pack().clone()
         if "centre" not in state.tensors:
             self.members.mean(start_N.numpy())

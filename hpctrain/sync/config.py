@@ -1,6 +1,7 @@
-"""What a table [[sync]] may say: a class per `kind`, whose fields are its keys.
+"""Configuration classes of the `[[sync]]` sections: one class per `kind`, one field per key.
 
-A table loads no torch. It imports what it builds when it builds it; what that does is told there.
+This module does not import torch. Each class imports its implementation in `build`, and the
+implementation's module describes the algorithm.
 """
 
 from __future__ import annotations
@@ -22,29 +23,35 @@ BufferPolicy = Literal["mix", "own"]
 MomentumPolicy = Literal["keep", "mix", "reset"]
 Graph = Literal["ring", "grid", "exponential", "one_peer", "full"]
 Scope = Literal["world", "cross", "switch", "group", "node", "numa"]
-"""world: all replicas; switch: those of the nodes at this rank's switch; group: those of its group
-of the table [topology]; node: those of its node; numa: those of its NUMA domain; cross: those at
-its place in the other nodes."""
+"""The replicas that a rule synchronizes with this rank's. world: all; switch: those on the nodes at
+its network switch; group: those of its group in [topology]; node: those on its node; numa: those in
+its NUMA domain; cross: those with the same local index on the other nodes.
+"""
 
 
 class RuleTable(Method):
-    """Keys of every table [[sync]]."""
+    """Base class of the `[[sync]]` configuration sections, with the keys that all rules share."""
 
     scope: Scope = "world"
-    """Which replicas are reconciled."""
+    """The set of replicas that synchronize with each other."""
     every: int = Field(default=16, ge=1)
-    """How long from one meeting to the next."""
+    """Period between two synchronization rounds, in the unit given by `unit`."""
     schedule: list[Annotated[list[float], Field(min_length=2, max_length=2)]] = []
-    """Instead of `every`: pairs [epoch, every], such as [[0, 1], [150, 16]] for replicas that may
-    drift from epoch 150 on."""
+    """Period by epoch, instead of `every`: pairs [epoch, every]. For example, [[0, 1], [150, 16]]
+    synchronizes at every step until epoch 150, then every 16 steps.
+    """
     unit: Unit = "steps"
-    """Of `every`: steps of every rank; steps of all together, on average; or seconds. With the
-    last two ranks make unequal numbers of steps between meetings."""
+    """Unit of `every`: each rank's own steps, the mean number of steps over all ranks, or seconds.
+    With the last two, ranks take different numbers of steps per round.
+    """
     buffers: BufferPolicy = "mix"
-    """Floating buffers (statistics of batch normalisation): reconciled as parameters are, or each
-    replica's own."""
+    """Treatment of floating-point buffers (batch-norm statistics): synchronize them like the
+    parameters, or keep them local to each replica.
+    """
     momentum: MomentumPolicy = "keep"
-    """The optimiser's memory: kept, reconciled as parameters are, or set to zero at a meeting."""
+    """Treatment of the optimizer state in a synchronization round: keep it local, synchronize it
+    like the parameters, or reset it to zero.
+    """
 
     @model_validator(mode="after")
     def _schedule_rises(self) -> RuleTable:
@@ -52,10 +59,10 @@ class RuleTable(Method):
             epochs = [epoch for epoch, _ in self.schedule]
             if epochs[0] != 0 or sorted(set(epochs)) != epochs:
                 raise ValueError(
-                    f"schedule starts at epoch 0 and its epochs increase; got epochs {epochs}"
+                    f"schedule must start at epoch 0 and increase; got epochs {epochs}"
                 )
             if any(every < 1 or every != int(every) for _, every in self.schedule):
-                raise ValueError(f"every is a whole number from 1 on; got schedule {self.schedule}")
+                raise ValueError(f"every must be a positive integer; got schedule {self.schedule}")
             if self._changed("every"):
                 raise ValueError("give every or schedule, not both")
         return self
@@ -69,133 +76,153 @@ class RuleTable(Method):
         return self
 
     def _changed(self, key: str) -> bool:
-        """Whether a key has another value than its default: a dumped table names all keys."""
+        """Return True if a key differs from its default value.
+
+        Checking that the key was set is not enough, because a dumped configuration sets every key.
+        """
         return bool(getattr(self, key) != type(self).model_fields[key].default)
 
     @property
     def own_pace(self) -> bool:
-        """Whether ranks make unequal numbers of steps. Local."""
+        """True if ranks may take different numbers of steps (asynchronous training). Local."""
         return self.unit != "steps" or bool(getattr(self, "asynchronous", False))
 
     @property
     def counts_from_start(self) -> bool:
-        """Whether a round's moves, whoever made them, count as the replicas' own work. Local."""
+        """True if the rule treats any parameter change since its last round as a local update.
+
+        That includes changes made by other rules. Local.
+        """
         return False
 
     @property
     def reads_gradient_norm(self) -> bool:
-        """Whether the rule may call `RuleContext.gradient_norm`, as a user's own may. Local."""
+        """True if the rule may call `RuleContext.gradient_norm`; assumed for custom rules.
+
+        Local.
+        """
         return type(self).__module__ != __name__
 
     @property
     def probe_samples_wanted(self) -> int:
-        """Training samples to keep aside, on which the rule compares replicas. Local."""
+        """Number of training samples to hold out as the batch for comparing replicas. Local."""
         return 0
 
     def caution(self, partition: str) -> str:
-        """What is wrong with this rule where data are dealt out so, "" where nothing is. Local."""
+        """Return a warning if this rule is unsuitable for the data partition, else "". Local."""
         return ""
 
     def require_dtype(self, dtype: str) -> None:
-        """Refuse a `train.dtype` that this rule cannot send. Local.
+        """Check that this rule can communicate a model of the given `train.dtype`. Local.
 
         Raises:
-            ValueError: with what is allowed.
+            ValueError: the dtype is not supported; the message lists the allowed ones.
         """
 
     def require_replicas(self, count: int) -> None:
-        """Refuse a number of replicas in a group that this rule cannot take. Local.
+        """Check that this rule supports the given number of replicas per group. Local.
 
         Raises:
-            ConfigError: with what is allowed.
+            ConfigError: the number is not supported; the message says what is allowed.
         """
 
     def describe(self) -> str:
-        """Return what the start line says of this rule. Local."""
+        """Return a one-line description of this rule for the startup banner. Local."""
         when = "by schedule" if self.schedule else f"every {self.every} {self.unit}"
         return f"{self.kind} over {self.scope} {when}"
 
     def period(self, epoch: float) -> int:
-        """How long from one meeting to the next at that epoch. Local."""
+        """Return the period between two synchronization rounds at the given epoch. Local."""
         passed = [int(every) for start, every in self.schedule if start <= epoch]
         return passed[-1] if passed else self.every
 
     @abstractmethod
     def build(self, context: RuleContext) -> Rule:
-        """Collective. The running rule."""
+        """Create the synchronization rule that this section configures. Collective."""
 
 
 class Average(RuleTable):
-    """[[sync]] kind = "average"."""
+    """Configuration of local SGD with periodic model averaging: [[sync]] kind = "average"."""
 
     kind: Literal["average"] = "average"
-    """The average of the replicas."""
+    """Average the replicas' parameters periodically (local SGD)."""
     pull: float = Field(default=1.0, gt=0.0, le=1.0)
-    """How far each replica moves to the average; 1 replaces it."""
+    """Fraction of the way that each replica moves towards the average; 1 replaces its parameters.
+    """
     weights: Literal["equal", "inverse_gradient_norm"] = "equal"
-    """What each replica counts in the average."""
+    """Weighting of the replicas in the average: equal, or by inverse gradient norm (GRAWA)."""
     outer: OuterConfig | None = None
-    """An optimiser that takes the average as a gradient: SlowMo, or Nesterov for DiLoCo."""
+    """Outer optimizer that uses the averaged parameter change as a pseudo-gradient: SlowMo, or
+    Nesterov for DiLoCo.
+    """
     adapt: Literal["off", "diversity"] = "off"
-    """Let the period follow the measured gradient diversity between replicas."""
+    """Adapt the period to the measured gradient diversity between replicas."""
     wire_dtype: Literal["native", "int4"] = "native"
-    """How parameters travel between nodes: as they are, or what each replica did since the last
-    meeting in 4 bits an entry."""
+    """Format sent between nodes: the parameters in their own dtype, or each replica's change since
+    the last round, quantized to 4 bits per element.
+    """
 
     @model_validator(mode="after")
     def _combinations(self) -> Average:
         if self.outer is not None and self.pull != 1.0:
             raise ValueError("[sync.outer] restarts all replicas at one point; drop pull")
         if self.outer is not None and self.weights != "equal":
-            raise ValueError('[sync.outer] takes weights = "equal"')
+            raise ValueError('[sync.outer] requires weights = "equal"')
         return self
 
     @property
     def counts_from_start(self) -> bool:
-        """As `RuleTable.counts_from_start`: an outer optimiser takes a round as one step."""
+        """True with an outer optimizer, which treats a round's whole change as one update."""
         return self.outer is not None
 
     @property
     def reads_gradient_norm(self) -> bool:
-        """Whether the rule may call `RuleContext.gradient_norm`. Local."""
+        """True if replicas are weighted by gradient norm, or for a custom subclass. Local."""
         return self.weights == "inverse_gradient_norm" or super().reads_gradient_norm
 
     def require_dtype(self, dtype: str) -> None:
-        """Refuse 4 bits for any model but a float32 one. Local."""
+        """Raise `ValueError` if int4 communication is requested for a non-float32 model. Local."""
         if self.wire_dtype == "int4" and dtype != "float32":
             raise ValueError(
-                f'[[sync]] wire_dtype = "int4" sends float32 movements and the model is {dtype}; '
+                f'[[sync]] wire_dtype = "int4" sends float32 updates and the model is {dtype}; '
                 'set train.dtype = "float32", or wire_dtype = "native"'
             )
 
     def build(self, context: RuleContext) -> Rule:
-        """Collective. The running rule."""
+        """Create the periodic averaging rule. Collective."""
         from hpctrain.sync.average import AverageRule
 
         return AverageRule(self, context)
 
 
 class Leader(RuleTable):
-    """[[sync]] kind = "leader"."""
+    """Configuration of Leader SGD (pull towards the best replica): [[sync]] kind = "leader"."""
 
     kind: Literal["leader"] = "leader"
-    """The best replica leads."""
+    """Elect the replica with the lowest loss and pull the others towards it (Leader SGD)."""
     pull: float = Field(default=0.1, gt=0.0, le=1.0)
-    """How far the others move to it at a meeting: lambda of the paper."""
+    """Fraction of the way that the other replicas move towards the leader in a round (lambda in the
+    paper).
+    """
     pull_follows_lr: bool = False
-    """Scale the pull with lr / lr.base, where that is below 1: it falls with the schedule."""
+    """Scale the pull by lr / lr.base when that is below 1, so that it decays with the learning
+    rate.
+    """
     drip: float = Field(default=0.0, ge=0.0, lt=1.0)
-    """A further pull, spread evenly over the steps of a round; 0 = none."""
+    """Additional pull towards the last leader, spread evenly over the steps of a round; 0 = none.
+    """
     asynchronous: bool = False
-    """Never wait: scores and parameters are posted, and taken when they have come."""
+    """Never block: send scores and parameters as messages, and use them when they arrive."""
     expires: int = Field(default=4, ge=1)
-    """With asynchronous = true, periods after which a score no longer counts."""
+    """Number of periods after which a received score is ignored (with asynchronous = true)."""
     score: Literal["train_loss", "probe"] = "train_loss"
-    """What is compared: training losses, or the loss over one probe batch for all."""
+    """Loss that the election compares: each replica's training loss, or its loss on a shared probe
+    batch.
+    """
     window: int = Field(default=10, ge=1)
-    """Steps that the training loss is averaged over."""
+    """Number of steps that the training loss is averaged over."""
     probe_samples: int = Field(default=256, ge=1)
-    """Training samples kept aside for the probe."""
+    """Number of training samples held out as the probe batch."""
 
     @model_validator(mode="after")
     def _used(self) -> Leader:
@@ -204,7 +231,7 @@ class Leader(RuleTable):
         if self.score == "train_loss" and self._changed("probe_samples"):
             raise ValueError('probe_samples has no effect with score = "train_loss"; drop it')
         if self.asynchronous and self.drip:
-            raise ValueError("asynchronous = true takes no drip")
+            raise ValueError("asynchronous = true does not support drip; drop one of them")
         if self.unit == "seconds" and self.drip:
             raise ValueError(
                 'drip is spread over the steps of a round, and with unit = "seconds" a round has '
@@ -216,11 +243,11 @@ class Leader(RuleTable):
 
     @property
     def probe_samples_wanted(self) -> int:
-        """As `RuleTable.probe_samples_wanted`."""
+        """Size of the probe batch to hold out; 0 if the election uses the training loss."""
         return self.probe_samples if self.score == "probe" else 0
 
     def caution(self, partition: str) -> str:
-        """As `RuleTable.caution`: losses over unlike data cannot be compared."""
+        """Warn that training losses on non-IID partitions cannot be compared; else return ""."""
         if self.score == "probe" or partition == "iid":
             return ""
         return (
@@ -229,31 +256,34 @@ class Leader(RuleTable):
         )
 
     def pull_at(self, lr: float, lr_base: float) -> float:
-        """The pull at that step size. Local."""
+        """Return the strength of the pull towards the leader at the given learning rate. Local."""
         return self.pull * lr / lr_base if self.pull_follows_lr and lr < lr_base else self.pull
 
     def build(self, context: RuleContext) -> Rule:
-        """Collective. The running rule."""
+        """Create the synchronous or asynchronous Leader SGD rule. Collective."""
         from hpctrain.sync.leader import make_rule
 
         return make_rule(self, context)
 
 
 class Elastic(RuleTable):
-    """[[sync]] kind = "elastic"."""
+    """Configuration of elastic averaging SGD (EASGD): [[sync]] kind = "elastic"."""
 
     kind: Literal["elastic"] = "elastic"
-    """A centre and springs to it."""
+    """Pull the replicas and a centre variable towards each other (EASGD)."""
     every: int = Field(default=10, ge=1)
-    """Steps between two meetings."""
+    """Number of steps between two synchronization rounds."""
     beta: float = Field(default=0.9, gt=0.0, le=1.0)
-    """How far the centre moves to the average; each replica moves beta / M to the centre. Above 1
-    the centre would oscillate."""
+    """Fraction of the way that the centre variable moves towards the replicas' average; each of M
+    replicas moves beta / M towards the centre. Above 1 the centre would oscillate.
+    """
     asynchronous: bool = False
-    """Never wait: the centre lies in pieces on the members, who ask for it and add to it."""
+    """Never block: shard the centre variable over the replicas, which fetch and update it by
+    messages.
+    """
 
     def build(self, context: RuleContext) -> Rule:
-        """Collective. The running rule."""
+        """Create the synchronous or asynchronous elastic averaging rule. Collective."""
         from hpctrain.sync.elastic import ElasticRule, PolledElasticRule
 
         if self.asynchronous:
@@ -262,44 +292,46 @@ class Elastic(RuleTable):
 
 
 class Downpour(RuleTable):
-    """[[sync]] kind = "downpour"."""
+    """Configuration of DOWNPOUR asynchronous SGD: [[sync]] kind = "downpour"."""
 
     kind: Literal["downpour"] = "downpour"
-    """A centre that everybody adds to, without waiting."""
+    """Push updates asynchronously to a sharded parameter server (DOWNPOUR)."""
     every: int = Field(default=1, ge=1)
-    """This member's steps between two pushes."""
+    """Number of local steps between two pushes to the parameter server."""
     asynchronous: Literal[True] = True
-    """It has no other form."""
+    """Always true: DOWNPOUR has no synchronous form."""
 
     @property
     def counts_from_start(self) -> bool:
-        """As `RuleTable.counts_from_start`: it adds what has changed since the last push."""
+        """Always True: DOWNPOUR pushes every parameter change since the last push as its update."""
         return True
 
     def build(self, context: RuleContext) -> Rule:
-        """Collective. The running rule."""
+        """Create the DOWNPOUR rule. Collective."""
         from hpctrain.sync.downpour import DownpourRule
 
         return DownpourRule(self, context)
 
 
 class Gossip(RuleTable):
-    """[[sync]] kind = "gossip"."""
+    """Configuration of decentralized SGD by gossip averaging: [[sync]] kind = "gossip"."""
 
     kind: Literal["gossip"] = "gossip"
-    """Neighbours mix."""
+    """Average each replica with its neighbours in a communication graph (decentralized SGD)."""
     every: int = Field(default=1, ge=1)
-    """Steps between two meetings."""
+    """Number of steps between two gossip rounds."""
     graph: Graph = "one_peer"
-    """Who the neighbours are."""
+    """Communication graph that defines each replica's neighbours."""
     matrix: list[list[float]] | None = None
-    """A mixing matrix of your own instead of `graph`: a row per replica."""
+    """Custom doubly stochastic mixing matrix, with one row per replica; replaces `graph`."""
     order: Literal["before", "after"] = "before"
-    """Mix the parameters before or after the update; with exchange.gives = "update" it is always
-    after."""
+    """Mix the parameters before or after the optimizer step; with exchange.gives = "update" it is
+    always after.
+    """
     measure_every: int = Field(default=50, ge=0)
-    """Meetings between two measurements of the consensus distance, which take an all-reduce; 0 =
-    never. The record shows the last one."""
+    """Number of rounds between two measurements of the consensus distance, each of which costs an
+    all-reduce; 0 = never. metrics.jsonl shows the latest value.
+    """
 
     @field_validator("matrix")
     @classmethod
@@ -313,7 +345,7 @@ class Gossip(RuleTable):
         return matrix
 
     def require_replicas(self, count: int) -> None:
-        """Refuse a `matrix` that is for another number of replicas. Local."""
+        """Raise `ConfigError` unless the mixing matrix has one row per replica. Local."""
         if self.matrix is not None and len(self.matrix) != count:
             raise ConfigError(
                 f"sync.matrix has {len(self.matrix)} rows and there are {count} replicas; give one "
@@ -321,7 +353,7 @@ class Gossip(RuleTable):
             )
 
     def build(self, context: RuleContext) -> Rule:
-        """Collective. The running rule.
+        """Create the gossip averaging rule. Collective.
 
         Raises:
             ConfigError: `matrix` is for another number of replicas.
@@ -333,55 +365,55 @@ class Gossip(RuleTable):
 
 
 class FedAware(RuleTable):
-    """[[sync]] kind = "fedaware"."""
+    """Configuration of FedAWARE aggregation of replica updates: [[sync]] kind = "fedaware"."""
 
     kind: Literal["fedaware"] = "fedaware"
-    """The common direction of all replicas."""
+    """Step along d, the minimum-norm combination of the replicas' update directions (FedAWARE)."""
     alpha: float = Field(default=0.5, gt=0.0, le=1.0)
-    """How much of a replica's last movement its remembered direction takes."""
+    """Weight of the latest update in each replica's moving average of updates."""
     lr: float = Field(default=1.0, gt=0.0)
-    """Length of a round's step."""
+    """Outer learning rate: scales the step that each round takes."""
     form: Literal["direction", "projection"] = "direction"
-    """Move along d, or by the average's component along d."""
+    """Step along the common direction d, or by the projection of the average update onto d."""
     length: Literal["mean", "unit"] = "mean"
-    """What d is multiplied by, in the form "direction"."""
+    """Scale of the step with form = "direction": the mean norm of the replicas' updates, or 1."""
 
     def build(self, context: RuleContext) -> Rule:
-        """Collective. The running rule."""
+        """Create the FedAWARE rule. Collective."""
         from hpctrain.sync.fedaware import FedAwareRule
 
         return FedAwareRule(self, context)
 
 
 class Qsparse(RuleTable):
-    """[[sync]] kind = "qsparse"."""
+    """Configuration of Qsparse-local-SGD (top-k sparsified updates): [[sync]] kind = "qsparse"."""
 
     kind: Literal["qsparse"] = "qsparse"
-    """The largest entries of every replica's movement."""
+    """Exchange only the top-k elements of each replica's parameter change (Qsparse-local-SGD)."""
     density: float = Field(default=0.02, gt=0.0, le=1.0)
-    """Fraction of the entries that a replica sends at a meeting."""
+    """Fraction of the elements that a replica sends in a synchronization round."""
     value: Literal["float32", "float16", "bfloat16"] = "float16"
-    """Number format of the entries on the network."""
+    """Data type in which the selected values are sent."""
 
     @property
     def counts_from_start(self) -> bool:
-        """As `RuleTable.counts_from_start`: it sends what has changed since the last meeting."""
+        """Always True: Qsparse sends every parameter change since the last round as its update."""
         return True
 
     def require_dtype(self, dtype: str) -> None:
-        """Refuse any model but a float32 one. Local."""
+        """Raise `ValueError` unless the model is float32. Local."""
         if dtype != "float32":
             raise ValueError(
-                f'[[sync]] kind = "qsparse" sends float32 movements and the model is {dtype}; set '
+                f'[[sync]] kind = "qsparse" sends float32 updates and the model is {dtype}; set '
                 'train.dtype = "float32"'
             )
 
     def describe(self) -> str:
-        """Return what the start line says of this rule. Local."""
+        """Return a one-line description, with the top-k density, for the startup banner. Local."""
         return f"{super().describe()} (top-k of {100 * self.density:.3g} % by a sparse all-gather)"
 
     def build(self, context: RuleContext) -> Rule:
-        """Collective. The running rule.
+        """Create the Qsparse-local-SGD rule. Collective.
 
         Raises:
             ConfigError: the model is not float32.
@@ -392,7 +424,6 @@ class Qsparse(RuleTable):
 
 
 SyncConfig = Annotated[
-    Average | Leader | Elastic | Downpour | Gossip | FedAware | Qsparse | RuleTable,
-    Kinds("sync"),
+    Average | Leader | Elastic | Downpour | Gossip | FedAware | Qsparse | RuleTable, Kinds("sync")
 ]
-"""A table [[sync]]."""
+"""Type of one `[[sync]]` configuration section: the union of all rules, selected by `kind`."""

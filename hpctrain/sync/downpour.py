@@ -1,18 +1,19 @@
-"""DOWNPOUR: members push what they have learnt to a centre and go on from the centre.
+"""DOWNPOUR: replicas asynchronously push parameter updates to a sharded parameter server.
 
-    every `every` steps of its own a member pushes x_i - base to the centre, c <- c + (x_i - base),
-    and asks for it; when it has come, some steps later:
+    every `every` local steps a replica pushes x_i - base to the centre, c <- c + (x_i - base),
+    and requests the centre; when it arrives, some steps later:
         x_i <- c + (x_i - base);   base <- c            (base: x_i at the push, or c since)
 
-With every = 1 it is asynchronous SGD. The centre lies in pieces on the members, nobody waits, and a
-push is as old as the member's last fetch. The members' steps add up, so the step size must be small
-or divided by their number. Buffers and momentum that travel are no steps: a push moves the centre's
-1 / M of the way to the member's, which takes the centre's as they come. Per exchange a member sends
-and receives the vector once each.
+With every = 1 this is asynchronous SGD. The centre is sharded over the replicas, no replica waits,
+and a push is as stale as the replica's last fetch. The replicas' updates are summed, so the
+learning rate must be small or divided by their number. Buffers and momentum in the payload are not
+summed: a push moves the centre's values 1 / M of the way to the replica's, and a fetch overwrites
+the replica's. Per exchange a replica sends and receives the vector once each.
 
 Source: Dean et al. 2012, "Large Scale Distributed Deep Networks", NeurIPS 25, algorithm 1.
-Differences: updates are pushed, not gradients for a server's optimiser; the member trains on while
-its question is answered and keeps what it learns meanwhile for the next push; no server.
+Differences: replicas push parameter updates, not gradients for a server-side optimizer; a replica
+keeps training during a fetch and keeps that progress for the next push; there is no dedicated
+server.
 """
 
 from __future__ import annotations
@@ -30,28 +31,34 @@ if TYPE_CHECKING:
 
 
 class DownpourRule(CentredRule):
-    """Runs `Downpour`."""
+    """DOWNPOUR SGD: asynchronously pushes updates to the centre variable and resumes from it."""
 
     def __init__(self, config: Downpour, context: RuleContext) -> None:
         super().__init__(config.period, 1.0 / context.members.size, context)
         self._base_P = context.payload.pack()[: context.payload.n_params].clone()
 
     def follow(self, vector_N: Tensor) -> None:
-        """As `CentredRule.follow`: the centre, and what was learnt since the last push."""
-        learnt_P = vector_N[: len(self._base_P)] - self._base_P
+        """Replace the parameters by the fetched centre plus the change since the last push."""
+        delta_P = vector_N[: len(self._base_P)] - self._base_P
         self._begin_at(vector_N.copy_(self.centre.arrived_N))
-        vector_N[: len(learnt_P)] += learnt_P
+        vector_N[: len(delta_P)] += delta_P
 
     def push(self) -> None:
-        """Collective over the replica. Add what has been learnt to the centre."""
+        """Add the parameter change since the last push to the centre variable.
+
+        Collective over the replica.
+        """
         vector_N = self._payload.pack()
-        told_N = vector_N.clone()
-        told_N[: len(self._base_P)] -= self._base_P
-        self.centre.add(told_N)
+        update_N = vector_N.clone()
+        update_N[: len(self._base_P)] -= self._base_P
+        self.centre.add(update_N)
         self._begin_at(vector_N)
 
     def finish_pending(self) -> None:
-        """As `Rule.finish_pending`. All last steps are pushed; all go on from one centre."""
+        """Push all remaining updates, then set every replica to the same centre variable.
+
+        Collective over the group.
+        """
         if self.members.size == 1:
             return
         self.centre.finish_pending()
@@ -61,10 +68,13 @@ class DownpourRule(CentredRule):
         self._payload.unpack()
 
     def load_state(self, state: State) -> None:
-        """As `CentredRule.load_state`."""
+        """Restore the centre variable, and measure updates from the restored parameters.
+
+        Collective over the group.
+        """
         super().load_state(state)
         self._begin_at(self._payload.pack())
 
     def _begin_at(self, vector_N: Tensor) -> None:
-        """What a member learns from now on is counted from there."""
+        """Store these parameters as the baseline from which the next update is measured."""
         self._base_P.copy_(vector_N[: len(self._base_P)])

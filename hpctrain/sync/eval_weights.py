@@ -1,4 +1,4 @@
-"""The model as evaluations see it: the average of all replicas, or each replica's own."""
+"""Temporarily load the averaged or the local replica's weights into the model for evaluation."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from hpctrain.transport.communicator import Communicator
 
 
 class Views:
-    """Puts parameters and buffers in place for a while. Collective to make.
+    """Context managers that swap evaluation weights into the model and restore it afterwards.
+
+    Construction is collective.
 
     Args:
         flat: The model.
-        replicas: Which ranks hold equal parameters.
-        comm: All ranks.
+        replicas: The assignment of ranks to replicas.
+        comm: The communicator of all ranks.
     """
 
     def __init__(self, flat: FlatModel, replicas: Replicas, comm: Communicator) -> None:
@@ -28,28 +30,30 @@ class Views:
 
     @contextmanager
     def average(self) -> Iterator[None]:
-        """Collective. Evaluation mode, at the average of all replicas inside the block.
+        """Put the model in eval mode with the average of all replicas' weights. Collective.
 
-        Float buffers, which differ from rank to rank, are averaged over all ranks.
+        Float buffers, which differ from rank to rank, are averaged over all ranks. The model is
+        restored when the block ends.
         """
         with self.own():
             if self._replicas.count == 1:
                 yield
                 return
             vector_N = self._whole.pack()
-            own_P = self._flat.params_P.clone()
+            saved_P = self._flat.params_P.clone()
             self._all.mean(vector_N.numpy())
             self._whole.unpack()
             try:
                 yield
             finally:
-                self._flat.params_P.copy_(own_P)
+                self._flat.params_P.copy_(saved_P)
 
     @contextmanager
     def own(self) -> Iterator[None]:
-        """Collective. Evaluation mode, at this replica's parameters inside the block.
+        """Put the model in eval mode with this replica's own weights. Collective.
 
-        Float buffers are averaged over its ranks; all buffers come back after the block.
+        Float buffers are averaged over the replica's ranks. All buffers are restored when the block
+        ends.
         """
         buffers = {name: buffer.clone() for name, buffer in self._flat.buffers.items()}
         self._whole.level()
@@ -62,15 +66,18 @@ class Views:
                 buffer.copy_(buffers[name])
 
     def spread(self, results: dict[str, float], leader: int | None) -> dict[str, float]:
-        """Collective. Least, mean and most of every replica's results, and the leader's."""
-        said_MK = self._all.gather(list(results.values()))
-        found: dict[str, float] = {}
-        for name, values_M in zip(results, said_MK.T, strict=True):
-            found |= {
+        """Return each metric's min, mean and max over replicas, and the leader's value.
+
+        Collective.
+        """
+        values_MK = self._all.gather(list(results.values()))
+        stats: dict[str, float] = {}
+        for name, values_M in zip(results, values_MK.T, strict=True):
+            stats |= {
                 f"replica_{name}_min": float(values_M.min()),
                 f"replica_{name}_mean": float(values_M.mean()),
                 f"replica_{name}_max": float(values_M.max()),
             }
             if leader is not None:
-                found[f"leader_{name}"] = float(values_M[leader])
-        return found
+                stats[f"leader_{name}"] = float(values_M[leader])
+        return stats

@@ -1,28 +1,23 @@
-"""FedAWARE: a round moves along the direction that all replicas' movements have in common.
+"""FedAWARE: each round steps along the minimum-norm combination of the replicas' updates.
 
     delta_i = x_start - x_i;   m_i <- (1 - alpha) m_i + alpha delta_i;   u_i = m_i / |m_i|
     w = the weights for which |sum of w_i u_i| is least;   d = sum of w_i u_i
     direction:   x <- x_start - lr * s * d,  s = mean of |delta_i| (length = "mean") or 1 ("unit")
     projection:  x <- x_start - lr * (<v, d> / <d, d>) d,  v = mean of delta_i
 
-Replicas of every length of movement have the same say; the point of least norm has the same inner
-product with all u_i of positive weight, so none of them is moved uphill. Left out is a replica
-whose m_i is zero, because with a zero among the u_i d would be zero: one whose rank has no samples
-(data.partition = "dirichlet"), and with alpha = 1 one that had none left for this round.
+Updates are normalized, so their size does not affect a replica's weight. The minimum-norm point has
+the same inner product with all u_i of positive weight, so no replica is moved uphill. Replicas with
+m_i = 0 are excluded, because they would make d zero. That happens to a rank without samples
+(data.partition = "dirichlet") and, with alpha = 1, to one that had none left in this round.
 
-Per meeting and rank: an all-to-all, an all-gather (2 (M - 1) / M of the vector together) and M^2
-numbers; projection one all-reduce more. Memory: two vectors, and M pieces of 1 / M during a
-meeting.
+Each round costs an all-to-all and an all-gather (together 2 (M - 1) / M of the vector per rank) and
+an all-reduce of M^2 numbers; projection costs one more all-reduce. The rule keeps two extra
+vectors, and M pieces of 1 / M during a round.
 
 Source: Zeng et al. 2023, "Tackling Hybrid Heterogeneity on Federated Optimization via Gradient
-Diversity Maximization", arXiv 2310.02702, and the authors' code. length = "unit" is theirs: all u_i
-have length 1, so a round's length does not depend on how far replicas moved; "mean" restores that.
-Buffers and momentum that are mixed are averaged. With one replica nothing happens.
-
-The point of least norm in the convex hull of some vectors, from their inner products. Pure.
-
-Source: Frank-Wolfe with exact line search as used for multiple objectives by Sener and Koltun 2018,
-arXiv 1810.04650, algorithm 2; started at the best pair.
+Diversity Maximization", arXiv 2310.02702, and the authors' code. length = "unit" is their method:
+all u_i have norm 1, so the step does not depend on how far the replicas moved; "mean" restores that
+dependence. Buffers and momentum in the payload are averaged. A single replica is left unchanged.
 """
 
 from __future__ import annotations
@@ -44,12 +39,15 @@ if TYPE_CHECKING:
 
 
 def min_norm_weights(gram_MM: np.ndarray, tolerance: float = 1e-5, most: int = 1000) -> np.ndarray:
-    """(M,) weights w >= 0 of sum 1 that minimise |sum of w_i v_i|. Local, deterministic.
+    """Return the (M,) convex weights w that minimize |sum of w_i v_i|. Local, deterministic.
+
+    Source: Frank-Wolfe with exact line search as in Sener and Koltun 2018, arXiv 1810.04650,
+    algorithm 2, started at the best pair of vectors.
 
     Args:
-        gram_MM: (M, M) float64, inner products of the vectors.
-        tolerance: Stop when the weights change by less, summed.
-        most: Iterations at most.
+        gram_MM: (M, M) float64 Gram matrix of the vectors v_i.
+        tolerance: Stop when the L1 norm of the change of the weights is below this.
+        max_iters: Maximum number of iterations.
     """
     size = len(gram_MM)
     weights = np.zeros(size)
@@ -70,17 +68,17 @@ def min_norm_weights(gram_MM: np.ndarray, tolerance: float = 1e-5, most: int = 1
         products = gram_MM @ weights
         vertex = int(products.argmin())
         share = _share(float(weights @ products), float(products[vertex]), gram_MM[vertex, vertex])
-        after = share * weights
-        after[vertex] += 1.0 - share
-        moved = np.abs(after - weights).sum()
-        weights = after
-        if moved < tolerance:
+        updated = share * weights
+        updated[vertex] += 1.0 - share
+        change = np.abs(updated - weights).sum()
+        weights = updated
+        if change < tolerance:
             break
     return weights
 
 
 def _share(aa: float, ab: float, bb: float) -> float:
-    """The share of a, in [0, 1], for which |share * a + (1 - share) * b| is least."""
+    """Return the t in [0, 1] that minimizes |t * a + (1 - t) * b|, given the inner products."""
     if ab >= aa:
         return 1.0
     if ab >= bb:
@@ -89,63 +87,63 @@ def _share(aa: float, ab: float, bb: float) -> float:
 
 
 class FedAwareRule(PeriodicRule):
-    """Runs `FedAware`."""
+    """FedAWARE: steps along the minimum-norm combination of the replicas' normalized updates."""
 
     def __init__(self, config: FedAware, context: RuleContext) -> None:
         super().__init__(config, context)
         self._config = config
-        self._context = context
         params_P = context.payload.pack()[: context.payload.n_params]
         self._start_P = params_P.clone()
         self._moved_P = torch.zeros_like(params_P)
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """As `Rule.meet`. Tells |d|: 0 if the movements cancel, 1 if they agree."""
-        members, n_params = self.members, self._context.payload.n_params
+        """Step all replicas along their common update direction d. Collective over the group.
+
+        Logs |d|, which is 0 if the replicas' updates cancel and 1 if they agree.
+        """
+        members, n_params = self.members, len(self._start_P)
         if members.size == 1:
             self.held(at, {})
             return
         delta_P = self._start_P - vector_N[:n_params]
         self._moved_P.lerp_(delta_P, self._config.alpha)
         norm = float(vector_ops.norm(self._moved_P))
-        lengths_M = members.gather([float(vector_ops.norm(delta_P)), norm])
-        if not np.isfinite(lengths_M).all():
+        norms_M = members.gather([float(vector_ops.norm(delta_P)), norm])
+        if not np.isfinite(norms_M).all():
             raise NonFinite("the parameters of a replica are inf or NaN")
         unit_P = self._moved_P / norm if norm else self._moved_P.clone()
         rows_MK = members.exchange_pieces(unit_P.numpy())
-        wide = rows_MK.astype(np.float64)
-        gram_MM = wide @ wide.T
+        rows64 = rows_MK.astype(np.float64)
+        gram_MM = rows64 @ rows64.T
         members.sum_pieces(gram_MM)
-        moved = lengths_M[:, 1] > 0.0
+        active = norms_M[:, 1] > 0.0
         weights_M = np.zeros(members.size)
-        if moved.any():
-            weights_M[moved] = min_norm_weights(gram_MM[np.ix_(moved, moved)])
-        members.join_pieces((weights_M @ wide).astype(rows_MK.dtype), unit_P.numpy())
+        if active.any():
+            weights_M[active] = min_norm_weights(gram_MM[np.ix_(active, active)])
+        members.join_pieces((weights_M @ rows64).astype(rows_MK.dtype), unit_P.numpy())
         square = float(weights_M @ gram_MM @ weights_M)
         if self._config.form == "projection":
             members.mean(delta_P.numpy())
             scale = float(vector_ops.dot(delta_P, unit_P)) / square if square else 0.0
         else:
-            scale = lengths_M[:, 0].mean() if self._config.length == "mean" else 1.0
+            scale = norms_M[:, 0].mean() if self._config.length == "mean" else 1.0
         if vector_N.numel() > n_params:
             members.mean(vector_N[n_params:].numpy())
         self._start_P.sub_(unit_P, alpha=self._config.lr * scale)
         vector_N[:n_params] = self._start_P
-        common = {"direction_norm": math.sqrt(max(square, 0.0))}
-        self.held(at, common | {"largest_weight": float(weights_M.max())})
+        metrics = {"direction_norm": math.sqrt(max(square, 0.0))}
+        self.held(at, metrics | {"largest_weight": float(weights_M.max())})
 
     def state(self) -> State:
-        """The round's start, and each replica's own remembered direction. Local."""
-        return State(
-            {
-                "start": Placed(self._start_P),
-                "moved": Placed(self._moved_P),
-            },
-            self._trigger.counters(),
-        )
+        """Return the round's start parameters and the moving average of the updates. Local."""
+        tensors = {"start": Placed(self._start_P), "moved": Placed(self._moved_P)}
+        return State(tensors, self._trigger.counters())
 
     def load_state(self, state: State) -> None:
-        """Local. At another number of ranks all remember the old ones' mean direction."""
+        """Restore the start parameters and the moving average of updates from a checkpoint.
+
+        If the world size changed, every replica gets the mean of the old moving averages. Local.
+        """
         self._start_P.copy_(state.tensors["start"].tensor)
         self._moved_P.copy_(state.tensors["moved"].tensor)
         self._trigger.load_counters(state.counters)

@@ -1,73 +1,73 @@
-"""Decentralised SGD: every replica mixes with its neighbours; nobody ever averages all.
+"""Decentralized SGD: each replica averages with its neighbours, without a global all-reduce.
 
     every `every` steps:  x_i <- sum over j of W[i, j] x_j
-    order = "before": on the parameters where the gradient was taken, so that a step is
+    order = "before": on the parameters where the gradient was computed, so that a step is
                       x_i(t+1) = sum_j W[i, j] x_j(t) - lr * g_i(x_i(t))     (adapt while combine)
-    order = "after":  on what the update left                                (adapt then combine)
+    order = "after":  on the parameters after the optimizer step             (adapt then combine)
 
-W is doubly stochastic, so the mean of all replicas moves as under exact averaging. Per meeting a
-replica sends its vector to each neighbour (graphs: `mixing`); memory: a vector per neighbour.
+W is doubly stochastic, so the mean of all replicas moves as under exact averaging. In each round a
+replica sends its vector to every neighbour and buffers one vector per neighbour. `gossip_mixing.py`
+defines the graphs.
 
 Source: Lian et al. 2017, arXiv 1705.09056, algorithm 1; Zhu et al. 2023, arXiv 2306.02913, equation
-1, show that the order "before" minimises the loss averaged over perturbations with the replicas'
+1, show that the order "before" minimizes the loss averaged over perturbations with the replicas'
 own covariance (`regularise.sam` has that form).
 """
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.errors import NonFinite
-from hpctrain.models import vector_ops
 from hpctrain.state import State
 from hpctrain.sync.gossip_mixing import mixing_matrix
-from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo
+from hpctrain.sync.rule import PeriodicRule, Phase, RuleContext, StepInfo, rms_distance
 
 if TYPE_CHECKING:
     from hpctrain.sync.config import Gossip
 
 
 class GossipRule(PeriodicRule):
-    """Runs `Gossip`."""
+    """Gossip averaging: sets each replica to a weighted mean of itself and its neighbours."""
 
     def __init__(self, config: Gossip, context: RuleContext) -> None:
         self.phase: Phase = "before_update" if config.order == "before" else "after_update"
         super().__init__(config, context)
         self._config = config
-        self._context = context
         self._n_held = 0
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """As `Rule.meet`."""
+        """Exchange parameters with the neighbours and mix them in place.
+
+        Collective over the group.
+        """
         members = self.members
-        tally = self._tally
+        metrics = self._tally
         if self._config.measure_every and self._n_held % self._config.measure_every == 0:
-            tally = {"consensus_distance": self._measure(vector_N)}
+            metrics = {"consensus_distance": self._measure(vector_N)}
         weights = self._weights()
-        me = members.rank
+        rank = members.rank
         if self._config.graph == "full" and self._config.matrix is None:
             members.mean(vector_N.numpy())
         else:
-            sources = [j for j in range(members.size) if j != me and weights[me, j]]
-            dests = [i for i in range(members.size) if i != me and weights[i, me]]
+            sources = [j for j in range(members.size) if j != rank and weights[rank, j]]
+            dests = [i for i in range(members.size) if i != rank and weights[i, rank]]
             arrived = members.receive(vector_N.numpy(), dests, sources)
-            vector_N.mul_(float(weights[me, me]))
+            vector_N.mul_(float(weights[rank, rank]))
             for source, received in zip(sources, arrived, strict=True):
-                vector_N.add_(torch.from_numpy(received), alpha=float(weights[me, source]))
+                vector_N.add_(torch.from_numpy(received), alpha=float(weights[rank, source]))
         self._n_held += 1
-        self.held(at, tally)
+        self.held(at, metrics)
 
     def state(self) -> State:
-        """Local."""
+        """Return the synchronization schedule and the round count for the checkpoint. Local."""
         return State(counters=self._trigger.counters() | {"held": self._n_held})
 
     def load_state(self, state: State) -> None:
-        """Local."""
+        """Restore the synchronization schedule and the round count from a checkpoint. Local."""
         self._trigger.load_counters(state.counters)
         self._n_held = int(state.counters.get("held") or 0)
 
@@ -77,11 +77,10 @@ class GossipRule(PeriodicRule):
         return mixing_matrix(self._config.graph, self.members.size, self._n_held)
 
     def _measure(self, vector_N: Tensor) -> float:
-        """Collective. The consensus distance, sqrt(mean of |x_i - mean|^2)."""
+        """Return the consensus distance, sqrt(mean of |x_i - mean|^2).
+
+        Collective over the group.
+        """
         mean_N = vector_N.clone()
         self.members.mean(mean_N.numpy())
-        apart = float(vector_ops.distance(vector_N, mean_N) ** 2)
-        distance = math.sqrt(self.members.gather([apart]).mean())
-        if not math.isfinite(distance):
-            raise NonFinite("the parameters of a replica are inf or NaN")
-        return distance
+        return rms_distance(self.members, vector_N, mean_N)

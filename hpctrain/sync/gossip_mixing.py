@@ -1,15 +1,15 @@
-"""Mixing matrices of gossip: who takes how much of whom. Pure.
+"""Doubly stochastic mixing matrices for gossip averaging, one per communication graph.
 
-    W[i, j] = what replica i takes of replica j; rows and columns sum to 1, entries are not negative
+    W[i, j] = weight of replica j in the new value of replica i; no weight is negative
 
-    ring         1/3 each of itself and its two neighbours
-    grid         a torus of rows x columns, as square as the number allows; Metropolis weights
-    exponential  equal parts of itself and of those 1, 2, 4, ... places further on
-    one_peer     at step t one half each of itself and of the one 2^(t mod ceil(log2 M)) further on
-    full         1/M of everybody: exact averaging
+    ring         1/3 each for the replica and its two neighbours
+    grid         a torus of rows x columns, as square as M allows; Metropolis weights
+    exponential  equal weights for the replica and those at offsets 1, 2, 4, ...
+    one_peer     in round t, 1/2 each for the replica and the one at offset 2^(t mod ceil(log2 M))
+    full         1/M for every replica: exact averaging
 
-Metropolis: W[i, j] = 1 / (1 + max(degree i, degree j)) for neighbours, the rest for itself. With a
-power of two replicas log2(M) steps of one_peer are an exact average.
+Metropolis: W[i, j] = 1 / (1 + max(degree i, degree j)) for neighbours, and the remainder on the
+diagonal. If M is a power of two, log2(M) rounds of one_peer give the exact average.
 
 Source: Xiao, Boyd, Kim 2007 (Metropolis weights); Ying et al. 2021, arXiv 2110.13363 (one-peer
 exponential graphs); topologies as in Zhu et al. 2023, arXiv 2306.02913, whose grid has borders.
@@ -28,18 +28,17 @@ if TYPE_CHECKING:
 
 
 def mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
-    """(size, size) float64, doubly stochastic. Local.
+    """Return the (size, size) doubly stochastic float64 mixing matrix of a gossip graph. Local.
 
     Args:
-        graph: Which.
+        graph: Name of the communication graph.
         size: Number of replicas.
-        step: Counts meetings from 0; only "one_peer" depends on it.
+        step: Index of the gossip round, from 0; only "one_peer" depends on it.
     """
     if graph == "full":
         return np.full((size, size), 1.0 / size)
     if graph == "one_peer":
-        hops = [2 ** (step % max(1, math.ceil(math.log2(size))))]
-        return _further_on(size, hops)
+        return _further_on(size, [2 ** (step % max(1, math.ceil(math.log2(size))))])
     if graph == "exponential":
         return _further_on(size, [2**k for k in range(math.ceil(math.log2(size)))])
     rows = 1
@@ -57,7 +56,7 @@ def mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
 
 
 def check_mixing(rows: Sequence[Sequence[float]] | np.ndarray) -> None:
-    """Refuse a matrix under which the mean of all replicas would move. Local.
+    """Check that a mixing matrix is doubly stochastic, so that it preserves the mean. Local.
 
     Raises:
         ValueError: not square, a negative entry, or a row or column that does not sum to 1.
@@ -78,6 +77,7 @@ def check_mixing(rows: Sequence[Sequence[float]] | np.ndarray) -> None:
 
 
 def _further_on(size: int, hops: list[int]) -> np.ndarray:
+    """Return the matrix that averages each replica with those at the given cyclic offsets."""
     matrix = np.eye(size)
     for hop in hops:
         matrix += np.roll(np.eye(size), hop, axis=1)
@@ -85,6 +85,7 @@ def _further_on(size: int, hops: list[int]) -> np.ndarray:
 
 
 def _metropolis(linked: np.ndarray) -> np.ndarray:
+    """Return the Metropolis mixing matrix of a boolean adjacency matrix."""
     degrees = linked.sum(1)
     matrix = np.where(linked, 1.0 / (1.0 + np.maximum.outer(degrees, degrees)), 0.0)
     np.fill_diagonal(matrix, 1.0 - matrix.sum(1))

@@ -1,23 +1,25 @@
-"""Leader SGD: replicas are pulled to the best of them, not to their average.
+"""Leader SGD: elect the replica with the lowest loss and pull the others towards it.
 
-    every `every` steps:  leader = the member with the smallest score
+    every `every` steps:  leader = the replica with the smallest score
                           x_i <- x_i + pull * (x_leader - x_i)         (the leader stays)
-    with a drip, after every step since:
-                          x_i <- x_i + drip / every * (x_leader - x_i)   (the leader as it was)
+    with `drip`, also after every step until the next round:
+                          x_i <- x_i + drip / every * (x_leader - x_i)   (the leader as elected)
 
-One rule with scope "world" is LSGD; one with scope "node" before one with scope "world" is
-multi-leader LSGD: local leaders often, the global one now and then. Only the leader's vector
-travels, once over each node's link: half of what an all-reduce sends. Memory: one vector; the
-election sends one number per member.
+The election is `LeaderRule._elect_leader`; `leader_score.py` computes the scores.
 
-A score that is not finite counts as the worst, and a replica whose parameters are not finite takes
-the leader's whole. Ties go to the member that a hash of (seed, time of the meeting) puts first.
+One rule with scope "world" is LSGD. A rule with scope "node" followed by one with scope "world" is
+multi-leader LSGD, with frequent local and rare global elections. Only the leader's vector is sent,
+once over each node's link, which is half the volume of an all-reduce. The rule keeps one extra
+vector, and the election sends one number per replica.
+
+A non-finite score counts as the worst, and a replica with non-finite parameters copies the
+leader's. Ties are broken by a hash of the seed and the time of the round.
 
 Source: Teng, Gao, Chalus, Choromanska, Goldfarb, Weller 2019, "Leader Stochastic Gradient Descent
-for Distributed Training of Deep Learning Models", arXiv 1905.10395, algorithms 1 and 2. As there,
-the pull is not multiplied by the step size; `pull_follows_lr` scales it by lr / lr.base, as their
-theorem on noisy elections asks. The drip is in the authors' code, not in the paper; there the
-leader too is pulled to where it was, here it is not.
+for Distributed Training of Deep Learning Models", arXiv 1905.10395, algorithms 1 and 2. As in the
+paper, the pull is not multiplied by the learning rate; `pull_follows_lr` scales it by lr / lr.base,
+as their theorem on noisy elections requires. The per-step pull (`drip`) is in the authors' code but
+not in the paper; they also pull the leader towards its old position, and we do not.
 """
 
 from __future__ import annotations
@@ -38,13 +40,14 @@ from hpctrain.sync.leader_score import ProbeLoss, Score, TrainLoss
 from hpctrain.sync.rule import PeriodicRule, PolledRule, RuleContext, StepInfo
 
 _RECENT = 20
-"""Elections that a leader's share is taken over."""
+"""Number of recent elections over which a leader's share of wins is computed."""
 _STICKY = 0.6
+"""Share of recent elections above which one replica's dominance triggers a warning."""
 _SCORE_BYTES, _ASK_BYTES = 16, 8
 
 
 def make_rule(config: Leader, context: RuleContext) -> LeaderRule | PolledLeaderRule:
-    """Collective. The running rule."""
+    """Create the synchronous or asynchronous Leader SGD rule with its score. Collective."""
     inside = context.members.inside
     score: Score = TrainLoss(inside, config.window)
     if config.score == "probe":
@@ -56,7 +59,7 @@ def make_rule(config: Leader, context: RuleContext) -> LeaderRule | PolledLeader
 
 
 class LeaderRule(PeriodicRule):
-    """Runs `Leader`."""
+    """Synchronous Leader SGD: elects the lowest-loss replica and pulls the others towards it."""
 
     mends = True
 
@@ -65,23 +68,24 @@ class LeaderRule(PeriodicRule):
         self._config = config
         self._context = context
         self._score = score
-        self._leader_N = torch.zeros(
-            context.payload.size, dtype=context.payload.dtype, device="cpu"
-        )
+        payload = context.payload
+        self._leader_N = torch.zeros(payload.size, dtype=payload.dtype, device="cpu")
         self._dripping = False
         self._recent: deque[int] = deque(maxlen=_RECENT)
 
     def observe(self, at: StepInfo) -> None:
-        """Note the loss; pull a little to the last leader where the config says so. Local."""
+        """Record this step's loss and, if `drip` is set, pull towards the last leader. Local."""
         self._score.observe(at.loss_sum, at.samples)
         if self._dripping:
             share = self._config.drip / self._config.period(at.epoch)
-            vector_N = self._context.payload.pack()
-            vector_N.lerp_(self._leader_N, share)
+            self._context.payload.pack().lerp_(self._leader_N, share)
             self._context.payload.unpack(met=False)
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """As `Rule.meet`."""
+        """Elect a leader, broadcast its parameters, and pull this replica towards them.
+
+        Collective over the group.
+        """
         members = self.members
         finite = bool(torch.isfinite(vector_N).all())
         scores_M = members.gather([self._score.value() if finite else math.inf])[:, 0]
@@ -106,25 +110,26 @@ class LeaderRule(PeriodicRule):
         self.held(at, {"leader": leader, "leader_score": score, "leader_share": share})
 
     def remark(self) -> str:
-        """A warning for people, "" without one. Local."""
+        """Return a warning if one replica wins most elections, else "". Local."""
         if len(self._recent) < _RECENT:
             return ""
-        leader, times = Counter(self._recent).most_common(1)[0]
-        if times <= _STICKY * _RECENT or self.members.size < 3:
+        leader, wins = Counter(self._recent).most_common(1)[0]
+        if wins <= _STICKY * _RECENT or self.members.size < 3:
             return ""
         return (
-            f"replica {leader} led {times} of the last {_RECENT} elections: a leader that never "
+            f"replica {leader} led {wins} of the last {_RECENT} elections: a leader that never "
             'changes drags the others; use score = "probe" or reshuffled data, or a smaller pull'
         )
 
     def state(self) -> State:
-        """The last leader's vector where it drips, the score's memory. Local."""
+        """Return the score history and recent leaders for the checkpoint. Local.
+
+        With `drip`, the last leader's parameters are included.
+        """
         score = self._score.state()
         tensors = {f"score.{name}": placed for name, placed in score.tensors.items()}
-        recent = torch.full((_RECENT,), -1, dtype=torch.int64, device="cpu")
-        recent[: len(self._recent)] = torch.tensor(
-            list(self._recent), dtype=torch.int64, device="cpu"
-        )
+        padded = [*self._recent] + [-1] * (_RECENT - len(self._recent))
+        recent = torch.tensor(padded, dtype=torch.int64, device="cpu")
         tensors["recent"] = Placed(recent, "per_rank", "reset")
         if self._config.drip:
             tensors["leader"] = Placed(self._leader_N, "per_rank", "reset")
@@ -132,7 +137,11 @@ class LeaderRule(PeriodicRule):
         return State(tensors, counters | self._trigger.counters())
 
     def load_state(self, state: State) -> None:
-        """Local. With other members elections count afresh; the next starts the drip."""
+        """Restore the score history and the recent leaders from a checkpoint. Local.
+
+        If the replicas changed, the election history starts empty and the per-step pull resumes
+        after the next election.
+        """
         self._trigger.load_counters(state.counters)
         self._score.load_state(
             State(
@@ -148,39 +157,42 @@ class LeaderRule(PeriodicRule):
             self._dripping = bool(self._recent) and self._recent[-1] != self.members.rank
 
     def _elect(self, scores_M: np.ndarray, now: float) -> int:
-        """The member with the smallest score; equal on all members, as `now` is. Local."""
+        """Return the replica with the smallest score, breaking ties by a hash. Local.
+
+        All replicas pass the same scores and `now`, so all get the same result.
+        """
         best = np.flatnonzero(scores_M == scores_M.min())
         return int(best[crc32(f"{self._context.seed} {now}".encode()) % len(best)])
 
 
 @dataclass
 class _Known:
-    """What a member last said of itself."""
+    """The latest election score received from one replica, and when it arrived."""
 
     score: float = math.inf
     arrived: int = 0
-    """This member's step at which it came."""
+    """This replica's step at which the score was received."""
 
 
 class PolledLeaderRule(PolledRule):
-    """Runs `Leader` with `asynchronous = true`: scores are posted, nobody waits.
+    """Asynchronous Leader SGD: replicas post their scores and fetch the best peer's parameters.
 
-        every `every` steps of its own a member posts (score, step) to the others, and asks the best
-        one it knows of, if that is another; when the answer has come, some steps later:
+        every `every` local steps a replica sends (score, step) to the others and requests the
+        parameters of the best one that it knows; when the reply arrives, some steps later:
             x_i <- x_i + pull * (x_leader - x_i)
 
-    A score counts for `expires` periods of the member that reads it: what a straggler scored long
-    ago leads nobody. An answer carries the leader's step, and how far it is behind is counted. One
-    question at a time. Per exchange a member receives the vector once and sends 16 bytes to each
-    other member.
+    A score expires after `expires` periods of the replica that reads it, so a straggler cannot lead
+    on an old score. A reply carries the leader's step, from which the staleness is computed. At
+    most one request is pending. Per exchange a replica receives the vector once and sends 16 bytes
+    to each other replica. Messages are distinguished by their size.
 
-    Source: as the module; the paper's asynchronous algorithm counts everybody's steps together and
-    meets for the election, this one never meets.
+    Source: Teng et al. 2019, arXiv 1905.10395. Their asynchronous algorithm counts the steps of all
+    workers together and synchronizes for the election; this one never blocks.
 
     Args:
-        config: The rule.
-        score: This member's own.
-        context: What to work with.
+        config: The rule's configuration section.
+        score: Computes this replica's score.
+        context: The replica group, the payload and the peak learning rate.
     """
 
     mends = True
@@ -197,10 +209,11 @@ class PolledLeaderRule(PolledRule):
         self._asked: int | None = None
         self.pulls = 0
         self.staleness = 0
-        """Steps by which the last leader's parameters were behind this member's own."""
+        """Number of steps by which the last fetched leader parameters lagged behind this replica.
+        """
 
     def observe(self, at: StepInfo) -> None:
-        """Note the loss, answer others, be pulled, hold an election when it is time.
+        """Record the loss, handle incoming messages, and elect a leader when one is due.
 
         Collective over the replica.
         """
@@ -213,43 +226,51 @@ class PolledLeaderRule(PolledRule):
             self._elect(at)
 
     def finish_pending(self) -> None:
-        """As `Rule.finish_pending`. A question under way is given up."""
+        """Discard all in-flight messages and abandon a pending request.
+
+        Collective over the group.
+        """
         if self.members.size > 1:
             self._box.drain()
             self._box.drain()
             self._asked = None
 
     def tally(self) -> dict[str, float]:
-        """As `Rule.tally`: this member's pulls and the staleness of the last one."""
+        """Return this replica's number of pulls and the staleness of the last one. Local."""
         return {"pulls": self.pulls, "staleness": self.staleness}
 
     def state(self) -> State:
-        """The score's memory. Local, after `finish_pending`; what others said is asked again."""
+        """Return this replica's score history for the checkpoint; peer scores are not saved.
+
+        Call it after `finish_pending`. Local.
+        """
         return self._score.state()
 
     def load_state(self, state: State) -> None:
-        """Local."""
+        """Restore this replica's score history from a checkpoint. Local."""
         self._score.load_state(state)
 
     def _elect(self, at: StepInfo) -> None:
+        """Send this replica's score to all peers, and request the best peer's parameters."""
         vector_N = self._payload.pack()
         score = self._score.value() if bool(torch.isfinite(vector_N).all()) else math.inf
-        others = [rank for rank in range(self.members.size) if rank != self.members.rank]
-        for other in others:
-            self._box.post(other, np.array([score, at.step], np.float64))
+        for other in range(self.members.size):
+            if other != self.members.rank:
+                self._box.post(other, np.array([score, at.step], np.float64))
         self._known[self.members.rank] = _Known(score, at.step)
         oldest = at.step - self._config.expires * self._config.period(at.epoch)
-        fresh = [
-            (known.score, rank)
-            for rank, known in enumerate(self._known)
-            if known.arrived >= oldest and known.score < math.inf
+        candidates = [
+            (peer.score, rank)
+            for rank, peer in enumerate(self._known)
+            if peer.arrived >= oldest and peer.score < math.inf
         ]
-        leader = min(fresh, default=(math.inf, self.members.rank))[1]
+        leader = min(candidates, default=(math.inf, self.members.rank))[1]
         if leader != self.members.rank and self._asked is None:
             self._asked = leader
             self._box.post(leader, np.zeros(_ASK_BYTES, np.uint8))
 
     def _take(self, messages: list[tuple[int, np.ndarray]], at: StepInfo) -> None:
+        """Store peer scores, answer parameter requests, and apply the leader's reply."""
         for source, payload in messages:
             if payload.nbytes == _SCORE_BYTES:
                 score, _ = payload.view(np.float64).tolist()
@@ -261,6 +282,7 @@ class PolledLeaderRule(PolledRule):
                 self._follow(payload, at)
 
     def _answer(self, source: int, at: StepInfo) -> None:
+        """Send this replica's step and packed parameters to the peer that requested them."""
         vector = self._payload.pack().numpy().view(np.uint8)
         message = np.empty(_SCORE_BYTES + vector.nbytes, np.uint8)
         message[:8] = np.array([at.step], np.int64).view(np.uint8)
@@ -268,9 +290,9 @@ class PolledLeaderRule(PolledRule):
         self._box.post(source, message)
 
     def _follow(self, payload: np.ndarray, at: StepInfo) -> None:
+        """Move towards the received leader parameters; copy them if ours are not finite."""
         vector_N = self._payload.pack()
-        leader = payload[_SCORE_BYTES:].view(vector_N.numpy().dtype)
-        leader_N = torch.from_numpy(leader)
+        leader_N = torch.from_numpy(payload[_SCORE_BYTES:].view(vector_N.numpy().dtype))
         if not bool(torch.isfinite(leader_N).all()):
             return
         if bool(torch.isfinite(vector_N).all()):

@@ -1,15 +1,15 @@
-"""How good a replica is, for the election of a leader: smaller is better.
+"""Scores that Leader SGD compares to elect a leader; the smallest score wins.
 
     train_loss: the mean of the replica's last `window` training losses
-    probe:      the mean loss over a fixed batch that no replica trains on, equal for all
+    probe:      the mean loss on a fixed batch, shared by all replicas, that none trains on
 
-The training loss is what Leader SGD uses; it is fair where every worker samples from the whole set.
-With fixed shards it favours whoever has the easiest samples, and one worker leads nearly always;
-the probe has no such bias and costs one forward pass of `probe_samples` per election, shared by the
-ranks of a replica.
+The paper uses the training loss, which is fair if every worker samples from the full dataset. With
+fixed shards it favours the worker with the easiest samples, which then leads nearly always. The
+probe loss has no such bias. It costs one forward pass over `probe_samples` per election, split
+among the ranks of a replica.
 
-Source of train_loss: Teng et al. 2019, arXiv 1905.10395, and the authors' code, whose window of
-zeros at the start of training is left out here: the mean is over the losses that there are.
+Source of train_loss: Teng et al. 2019, arXiv 1905.10395, and the authors' code. They fill the
+window with zeros at the start of training; we average only the losses recorded so far.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ from hpctrain.transport.communicator import Communicator
 
 
 class Score(Protocol):
-    """The score of this rank's replica."""
+    """Interface of the loss that ranks this replica in a leader election; smaller is better."""
 
     def observe(self, loss_sum: float, samples: int) -> None:
-        """Note a step's loss on this rank. Local."""
+        """Record this rank's summed loss and sample count for one training step. Local."""
         ...
 
     def value(self) -> float:
-        """Collective over the replica. The score, equal on its ranks; inf if not finite."""
+        """Return the replica's election score, or inf if it is not finite.
+
+        The result is identical on the replica's ranks. Collective over the replica.
+        """
         ...
 
     def state(self) -> State: ...
@@ -43,11 +46,11 @@ class Score(Protocol):
 
 
 class TrainLoss:
-    """The running mean of the replica's training loss.
+    """Leader election score: the replica's mean training loss over a sliding window of steps.
 
     Args:
-        inside: The replica's ranks.
-        window: Steps that the mean covers.
+        inside: The communicator of the replica's ranks.
+        window: Number of steps that the mean covers.
     """
 
     def __init__(self, inside: Communicator, window: int) -> None:
@@ -56,36 +59,41 @@ class TrainLoss:
         self._last: deque[tuple[float, int]] = deque(maxlen=window)
 
     def observe(self, loss_sum: float, samples: int) -> None:
-        """As `Score.observe`."""
+        """Append this step's summed loss and sample count to the sliding window. Local."""
         self._last.append((loss_sum, samples))
 
     def value(self) -> float:
-        """As `Score.value`. inf before the first step."""
-        sums = np.array(self._last, np.float64).reshape(-1, 2).sum(0)
-        return _mean(self._inside, sums)
+        """Return the mean training loss over the window; inf before the first step.
+
+        Collective over the replica.
+        """
+        return _mean(self._inside, np.array(self._last, np.float64).reshape(-1, 2).sum(0))
 
     def state(self) -> State:
-        """(window, 2) losses and samples, each rank's own; others in number start afresh. Local."""
+        """Return this rank's (window, 2) loss sums and sample counts for the checkpoint. Local.
+
+        The window starts empty after a resume with another world size.
+        """
         rows = torch.zeros(self._window, 2, dtype=torch.float64, device="cpu")
-        for row, seen in zip(rows, self._last, strict=False):
-            row[:] = torch.tensor(seen, dtype=torch.float64, device="cpu")
+        for row, entry in zip(rows, self._last, strict=False):
+            row[:] = torch.tensor(entry, dtype=torch.float64, device="cpu")
         return State({"window": Placed(rows, "per_rank", "reset")}, {"seen": len(self._last)})
 
     def load_state(self, state: State) -> None:
-        """Local."""
+        """Restore the sliding window of losses, if the checkpoint has one for this rank. Local."""
         self._last.clear()
         if "window" in state.tensors:
-            seen = int(state.counters["seen"] or 0)
-            rows = state.tensors["window"].tensor[:seen].tolist()
+            count = int(state.counters["seen"] or 0)
+            rows = state.tensors["window"].tensor[:count].tolist()
             self._last.extend((loss, int(samples)) for loss, samples in rows)
 
 
 class ProbeLoss:
-    """The loss over the probe batch.
+    """Leader election score: the replica's loss on a held-out batch that all replicas share.
 
     Args:
-        inside: The replica's ranks.
-        forward: (this rank's share of the probe) -> (sum of losses, samples), now; local.
+        inside: The communicator of the replica's ranks.
+        forward: Evaluates this rank's part of the probe batch; returns (loss sum, samples). Local.
     """
 
     def __init__(self, inside: Communicator, forward: Callable[[], tuple[float, int]]) -> None:
@@ -93,21 +101,22 @@ class ProbeLoss:
         self._forward = forward
 
     def observe(self, loss_sum: float, samples: int) -> None:
-        """The training loss does not count. Local."""
+        """Ignore the training loss, which the probe score does not use. Local."""
 
     def value(self) -> float:
-        """As `Score.value`."""
+        """Evaluate the probe batch and return its mean loss. Collective over the replica."""
         return _mean(self._inside, np.array(self._forward(), np.float64))
 
     def state(self) -> State:
-        """Nothing is remembered. Local."""
+        """Return an empty state: the probe score keeps nothing between steps. Local."""
         return State()
 
     def load_state(self, state: State) -> None:
-        """Nothing to take back. Local."""
+        """Do nothing: the probe score has no state to restore. Local."""
 
 
 def _mean(inside: Communicator, sums: np.ndarray) -> float:
+    """All-reduce (loss sum, samples) over the replica; return the mean, or inf if not finite."""
     if inside.size > 1:
         inside.allreduce(sums)
     loss, samples = sums.tolist()

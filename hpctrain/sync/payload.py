@@ -1,12 +1,12 @@
-"""What a rule moves: the parameters, and what of a replica's other memory is to go with them.
+"""The flat vector that a sync rule communicates: parameters, and optionally buffers and momentum.
 
-    buffers  = "mix": running statistics of normalisation layers are reconciled as parameters are;
+    buffers  = "mix": running statistics of normalization layers are synchronized like parameters;
                "own": every replica keeps its own
-    momentum = "mix": the optimiser's memory likewise; "keep": every replica keeps its own;
-               "reset": it becomes zero whenever the parameters have been reconciled
+    momentum = "mix": the optimizer state is synchronized too; "keep": every replica keeps its own;
+               "reset": it is zeroed whenever the parameters have been synchronized
 
-"mix" travels, so it costs bytes. Integer buffers (counts of steps) stay what they are, and so do
-those that hold inf when the vector is made: masks of attention do.
+"mix" adds to the communication volume. Integer buffers (step counters) are never synchronized, nor
+are buffers that contain inf when the payload is created, such as attention masks.
 """
 
 from __future__ import annotations
@@ -27,31 +27,31 @@ if TYPE_CHECKING:
 
 
 class Held(Protocol):
-    """Of a model that others hold in part: this rank's part, as copies."""
+    """Interface to a copy of this rank's shard of a sharded (FSDP) model's parameters."""
 
     def refresh(self) -> None:
-        """Take over the model's parameters. Local."""
+        """Copy the model's current parameter shards into the local copy. Local."""
         ...
 
     def write_back(self) -> None:
-        """Make these the model's parameters. Local."""
+        """Copy the local copy back into the model's parameter shards. Local."""
         ...
 
 
 class TravellingVector:
-    """One flat vector of all that travels: parameters first, then buffers, then momentum.
+    """Packs parameters, buffers and momentum, in that order, into one flat host vector.
 
-    On the CPU with nothing beside the parameters it is the parameters' own memory; otherwise a copy
-    on the host that `pack` fills and `unpack` writes back.
+    For a CPU model with only parameters to send, the vector is the parameters' own memory.
+    Otherwise it is a host copy that `pack` fills and `unpack` writes back.
 
     Args:
         flat: The model.
-        momentum_vectors: The optimiser's memory that travels, by name, each (P,).
-        replica: The ranks of this replica.
-        buffers: The policy above.
-        forget: Makes the optimiser begin afresh, which it does at meetings.
-        held: What the parameters of `flat` are copies of, copied by `pack` and `unpack` alone; None
-            where they are the model's own.
+        momentum_vectors: The optimizer state to synchronize, by name, each (P,).
+        replica: The communicator of this replica's ranks.
+        buffers: "mix" to include floating-point buffers, "own" to leave them out.
+        reset_optimizer: Called after each synchronization round to zero the optimizer state.
+        sharded: The sharded model that the parameters of `flat` are copies of; only `pack` and
+            `unpack` copy between them. None if `flat` holds the model's own parameters.
     """
 
     def __init__(
@@ -66,23 +66,23 @@ class TravellingVector:
         self._replica, self._held = replica, held
         self.n_params = flat.n_params
         self._flat, self._momentum = flat, list(momentum_vectors.values())
-        found = flat.buffers if buffers == "mix" else {}
-        floating = {name: b for name, b in found.items() if b.is_floating_point()}
+        candidates = flat.buffers if buffers == "mix" else {}
+        floating = {name: b for name, b in candidates.items() if b.is_floating_point()}
         self._mixed = {n: b.shape for n, b in floating.items() if bool(torch.isfinite(b).all())}
-        """Buffers that travel."""
+        """Shapes of the buffers that the payload includes, by name."""
         self._forget = forget
         self.dtype = flat.params_P.dtype
         extra = self._extra()
         self.size = self.n_params + sum(part.numel() for part in extra)
-        """Entries of the vector."""
+        """Number of elements in the packed vector."""
         self._device = flat.params_P.device
         self._in_place = not extra and self._device.type == "cpu"
         self._host = torch.empty(0, dtype=self.dtype, device="cpu")
 
     def level(self) -> None:
-        """Collective over the replica. Buffers become their mean over its ranks.
+        """Average the included buffers over the replica's ranks. Collective over the replica.
 
-        Each rank has seen other samples, so these are not equal within a replica by themselves.
+        Each rank has seen different samples, so their running statistics differ.
         """
         if self._replica.size > 1 and self._mixed:
             buffers = self._buffers()
@@ -94,9 +94,9 @@ class TravellingVector:
                 buffer.copy_(part.view_as(buffer))
 
     def pack(self) -> Tensor:
-        """Collective over the replica. (N,) on the host, N = `size`, equal on its ranks.
+        """Return the payload as an (N,) host vector, identical on all ranks of the replica.
 
-        Overwrites what an earlier call returned.
+        N is `size`. Overwrites the result of an earlier call. Collective over the replica.
         """
         if self._held:
             self._held.refresh()
@@ -105,39 +105,41 @@ class TravellingVector:
             return self._flat.params_P.detach()
         if not self._host.numel():
             self._host = host_buffer([self.size], self.dtype, self._device)
-        at = 0
+        offset = 0
         for part in (self._flat.params_P, *self._extra()):
-            self._host[at : at + part.numel()].copy_(part.flatten(), non_blocking=True)
-            at += part.numel()
+            self._host[offset : offset + part.numel()].copy_(part.flatten(), non_blocking=True)
+            offset += part.numel()
         if self._device.type == "cuda":
             torch.cuda.current_stream(self._device).synchronize()
         return self._host
 
     def unpack(self, *, met: bool = True) -> None:
-        """Write the packed vector, as it has been changed, back. Local.
+        """Copy the packed vector back into the parameters, buffers and momentum. Local.
 
         Args:
-            met: Let the optimiser forget, if it does at meetings.
+            end_of_round: Also reset the optimizer state, if the rule has momentum = "reset".
         """
         if not self._in_place:
-            at = 0
+            offset = 0
             for part in (self._flat.params_P, *self._extra()):
-                part.copy_(self._host[at : at + part.numel()].view(part.shape), non_blocking=True)
-                at += part.numel()
+                part.copy_(
+                    self._host[offset : offset + part.numel()].view(part.shape), non_blocking=True
+                )
+                offset += part.numel()
         if self._held:
             self._held.write_back()
         if met and self._forget:
             self._forget()
 
     def _extra(self) -> list[Tensor]:
-        """Local. What travels behind the parameters."""
+        """Return the buffers and momentum that follow the parameters in the payload. Local."""
         return [*self._buffers(), *self._momentum]
 
     def _buffers(self) -> list[Tensor]:
-        """Local. The buffers that travel, as the module has them now.
+        """Return the module's current tensors for the buffers included in the payload. Local.
 
         Raises:
-            ConfigError: one has another shape than it had.
+            ConfigError: a buffer was removed or has changed its shape.
         """
         if not self._mixed:
             return []
@@ -146,6 +148,6 @@ class TravellingVector:
             if name not in present or present[name].shape != shape:
                 raise ConfigError(
                     f'the buffer "{name}" had the shape {tuple(shape)}, and has changed since. '
-                    'Replicas can only mix what stays as it is: buffers = "own" in the rule'
+                    'Replicas can only average buffers of fixed shape: set buffers = "own"'
                 )
         return [present[name].detach() for name in self._mixed]

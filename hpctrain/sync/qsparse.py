@@ -1,15 +1,15 @@
-"""Qsparse-local-SGD: replicas train on their own and exchange the largest entries of what they did.
+"""Qsparse-local-SGD: local SGD that exchanges only the top-k of each replica's parameter change.
 
-    every `every` steps:  acc_i = m_i + (centre - x_i);  sent_i = the largest entries of acc_i,
-                          rounded as they travel;  m_i <- acc_i - sent_i
+    every `every` steps:  acc_i = m_i + (centre - x_i);  sent_i = the largest elements of acc_i,
+                          rounded to the wire format;  m_i <- acc_i - sent_i
                           centre <- centre - mean of sent_i;  x_i <- centre
 
-A replica's memory m_i holds what it did and has not sent: it is not lost but comes later, and the
-mean of all m_i plus the centre is where plain averaging would be. density = 1 in float32 is local
-SGD with periodic averaging. Per meeting and rank: one all-gather of density * P entries (4 bytes
-each in float16). Memory: three vectors. With one replica nothing happens.
+The error-feedback residual m_i holds the change that a replica has not sent yet, so the centre
+minus the mean of all m_i is what plain averaging would give. With density = 1 in float32 this is
+local SGD with periodic averaging. Each round costs one all-gather of density * P elements per rank
+(4 bytes each in float16). The rule keeps three extra vectors. A single replica is left unchanged.
 
-What else travels (buffers; momentum that is mixed) is averaged whole.
+Buffers and momentum in the payload are averaged without compression.
 
 Source: Basu et al. 2019, arXiv 1906.02367, algorithm 1 with Q the rounding to `value` and Comp_k
 the top k. Difference: k is counted over the whole vector (over each rank's part of it in a replica
@@ -36,11 +36,10 @@ if TYPE_CHECKING:
 
 
 class QsparseRule(PeriodicRule):
-    """Runs `Qsparse`."""
+    """Local SGD that all-gathers only the top-k of each parameter change, with error feedback."""
 
     def __init__(self, config: Qsparse, context: RuleContext) -> None:
         super().__init__(config, context)
-        self._context = context
         params_P = context.payload.pack()[: context.payload.n_params]
         require_dtype(config, params_P)
         self._centre_P = params_P.clone()
@@ -52,11 +51,14 @@ class QsparseRule(PeriodicRule):
         self._selector = Selector(max(n, 1), kernel="auto" if self.members.size > 1 else "numpy")
         self._meetings = 0
         self._spread = True
-        """Whether all ranks of the replica hold the whole memory."""
+        """True if every rank of the replica holds the full error-feedback residual."""
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """As `Rule.meet`. Tells the norm of the memory, sqrt(mean of |m_i|^2)."""
-        members, n_params = self.members, self._context.payload.n_params
+        """Exchange the top-k parameter changes and set every replica to the updated centre.
+
+        Logs the residual's norm, sqrt(mean of |m_i|^2). Collective over the group.
+        """
+        members, n_params = self.members, len(self._centre_P)
         if members.size == 1:
             self.held(at, {})
             return
@@ -75,38 +77,46 @@ class QsparseRule(PeriodicRule):
         self.held(at, {"memory_norm": math.sqrt(square[0] / members.size)})
 
     def finish_pending(self) -> None:
-        """Collective over the replica. Bring the parts of its memory together."""
+        """All-gather the parts of the error-feedback residual. Collective over the replica."""
         if not self._spread:
             self.members.spread(self._memory_P.numpy())
             self._spread = True
 
     def state(self) -> State:
-        """The centre, and each replica's own memory. Local, after `finish_pending`."""
+        """Return the centre and this replica's residual; call after `finish_pending`. Local."""
         tensors = {"centre": Placed(self._centre_P), "memory": Placed(self._memory_P)}
         return State(tensors, self._trigger.counters() | {"meetings": self._meetings})
 
     def load_state(self, state: State) -> None:
-        """Local. With other replicas all take the old ones' mean memory, so the mean stays."""
+        """Restore the centre and the error-feedback residual from a checkpoint. Local.
+
+        If the replicas changed, each gets the mean of the old residuals, which preserves the mean.
+        """
         self._centre_P.copy_(state.tensors["centre"].tensor)
         self._memory_P.copy_(state.tensors["memory"].tensor)
         self._trigger.load_counters(state.counters)
         self._meetings = int(state.counters["meetings"] or 0)
 
     def _exchange(self, vector_N: Tensor) -> float:
-        """Collective over the ranks at this place. Move this rank's part of the centre.
+        """All-gather the top-k changes and apply them to this rank's part of the centre.
+
+        Collective over the corresponding ranks of all replicas.
 
         Returns:
-            |memory|² of the part; inf where some replica's movement is not finite.
+            The squared norm of that part of the residual; inf if some replica's change is not
+                finite.
         """
         members, part = self.members, self._part
         self._memory_P[part] += self._centre_P[part] - vector_N[part]
-        centre_K, memory_K = self._centre_P[part].numpy(), self._memory_P[part].numpy()
-        n, coding = len(memory_K), self._coding
+        centre_K, residual_K = self._centre_P[part].numpy(), self._memory_P[part].numpy()
+        n, coding = len(residual_K), self._coding
         message = np.zeros(coding.slot_bytes(n, self._count), np.uint8)
         slot = Slot(message, n, self._count, coding)
-        picked = self._selector.pick(memory_K, self._count)
+        picked = self._selector.pick(residual_K, self._count)
         entries = picked if picked.finite else NOTHING
-        memory_K[entries.indices_K] -= slot.write(self._meetings, 0, entries, Header(picked.finite))
+        residual_K[entries.indices_K] -= slot.write(
+            self._meetings, 0, entries, Header(picked.finite)
+        )
         for row in members.gather_rows(message):
             header, indices, values = Slot(row, n, self._count, coding).read(self._meetings, 0)
             if not header.finite:

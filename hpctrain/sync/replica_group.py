@@ -1,13 +1,10 @@
-"""The replicas that one rule reconciles, and how vectors cross between them.
+"""Collectives between the replicas that one synchronization rule covers.
 
-A replica is the ranks that hold equal parameters: a single rank, or the ranks that an exchange with
-a scope keeps equal. Place p of every replica carries part p of a vector to place p of the others,
-so a vector leaves a replica once however many ranks it has; inside, the parts are put together
-again. Where several replicas share a node, `NodeSum` sends one copy of a sum over the network.
-
-Messages between replicas of several ranks.
-
-Sums over replicas that share nodes: in the node's memory first, one copy crosses the network.
+A replica is a set of ranks with identical parameters: a single rank, or the ranks within the scope
+of the gradient exchange. A vector is split into parts, and the p-th rank of each replica
+communicates part p with the p-th rank of the others. A vector thus leaves a replica once, however
+many ranks it has, and is then reassembled within each replica. If several replicas share a node,
+`NodeSum` reduces in shared memory first, so that only one copy crosses the network.
 """
 
 from __future__ import annotations
@@ -22,15 +19,17 @@ from hpctrain.transport.communicator import Communicator, Mailbox
 from hpctrain.transport.topology import numbered, ranks_in
 
 AllReduce = Callable[[Communicator, np.ndarray], None]
-"""Collective. Sums a vector over ranks, in place."""
+"""A collective function that sums a vector in place over a communicator's ranks."""
 
 
 class NodeSum:
-    """Sums vectors over ranks of which some share a node. Collective to make.
+    """All-reduce that sums within each node in shared memory, then between the nodes.
+
+    Construction is collective.
 
     Args:
-        across: The ranks.
-        nbytes: Of the longest vector.
+        across: The communicator of the participating ranks.
+        nbytes: Size of the longest vector, in bytes.
     """
 
     def __init__(self, across: Communicator, nbytes: int) -> None:
@@ -40,67 +39,76 @@ class NodeSum:
             across.cross()
 
     def __call__(self, part_K: np.ndarray, by: AllReduce) -> None:
-        """Collective. In place: the sum, equal on all ranks; each node's ranks carry a share.
+        """Sum a vector in place over all ranks; the result is identical on all. Collective.
+
+        Each of a node's ranks reduces one slice and all-reduces it with the other nodes.
 
         Args:
-            part_K: What is summed.
-            by: How shares are summed between nodes.
+            part_K: The vector to sum.
+            by: The all-reduce to use between nodes.
         """
         across, window = self._across, self._window
         node, topology = across.node(), across.topology
-        seats = min(len(topology.ranks_on(number)) for number in range(topology.n_nodes))
-        boards = [piece[: part_K.nbytes].view(part_K.dtype) for piece in window.slices]
-        boards[node.rank][:] = part_K
+        n_slices = min(len(topology.ranks_on(number)) for number in range(topology.n_nodes))
+        buffers = [piece[: part_K.nbytes].view(part_K.dtype) for piece in window.slices]
+        buffers[node.rank][:] = part_K
         window.fence()
-        if node.rank < seats:
-            mine = slice(*shard_bounds(part_K.size, node.rank, seats))
-            total = boards[0][mine].copy()
-            for board in boards[1:]:
-                total += board[mine]
+        if node.rank < n_slices:
+            shard = slice(*shard_bounds(part_K.size, node.rank, n_slices))
+            total = buffers[0][shard].copy()
+            for buffer in buffers[1:]:
+                total += buffer[shard]
             if topology.n_nodes > 1:
                 by(across.cross(), total)
-            boards[0][mine] = total
+            buffers[0][shard] = total
         window.fence()
-        part_K[:] = boards[0]
+        part_K[:] = buffers[0]
         window.fence()
 
     def close(self) -> None:
-        """Collective. Free the shared memory."""
+        """Free the shared-memory window. Collective."""
         self._window.close()
 
 
 class Relay:
-    """A replica's mailbox: its first rank posts and polls, and all its ranks see what arrives.
+    """A replica's mailbox: its first rank sends and receives, and broadcasts what arrives.
 
     Args:
-        box: On the replica's first rank; None on the others.
-        inside: The ranks of the replica.
+        box: The underlying mailbox on the replica's first rank; None on its other ranks.
+        inside: The communicator of the replica's ranks.
     """
 
     def __init__(self, box: Mailbox | None, inside: Communicator) -> None:
         self._box, self._inside = box, inside
 
     def post(self, dest: int, payload: np.ndarray) -> None:
-        """As `Mailbox.post`, with equal payloads on the ranks of the replica."""
+        """Send a message to replica `dest` without blocking; only the first rank sends it.
+
+        All ranks of the replica must pass the same payload.
+        """
         if self._box is not None:
             self._box.post(dest, payload)
 
     def poll(self) -> list[tuple[int, np.ndarray]]:
-        """Collective over the replica. As `Mailbox.poll`; waits for no other replica."""
+        """Return the (source, payload) messages received so far, without waiting for others.
+
+        Collective over the replica.
+        """
         return self._share([] if self._box is None else self._box.poll())
 
     def drain(self) -> list[tuple[int, np.ndarray]]:
-        """Collective over the group. As `Mailbox.drain`."""
+        """Wait for all in-flight messages and return those received. Collective over the group."""
         return self._share([] if self._box is None else self._box.drain())
 
     def _share(self, messages: list[tuple[int, np.ndarray]]) -> list[tuple[int, np.ndarray]]:
+        """Broadcast the first rank's received messages to the other ranks of the replica."""
         if self._inside.size == 1:
             return messages
         sizes = np.array([(source, payload.nbytes) for source, payload in messages], np.int64)
-        told = sizes.tobytes() if self._inside.rank == 0 else None
-        told = self._inside.broadcast_bytes(told, 0)
+        header = sizes.tobytes() if self._inside.rank == 0 else None
+        header = self._inside.broadcast_bytes(header, 0)
         if self._inside.rank > 0:
-            rows = np.frombuffer(told, np.int64).reshape(-1, 2).tolist()
+            rows = np.frombuffer(header, np.int64).reshape(-1, 2).tolist()
             messages = [(source, np.empty(nbytes, np.uint8)) for source, nbytes in rows]
         for _, payload in messages:
             self._inside.broadcast(payload, 0)
@@ -112,25 +120,27 @@ def _as_it_is(comm: Communicator, vector_N: np.ndarray) -> None:
 
 
 class ReplicaGroup:
-    """One rank's view of the replicas of its group. Collective over `comm` to make.
+    """Communicator-like collectives (sum, mean, broadcast, gather) over a group of replicas.
+
+    Construction is collective over `comm`.
 
     Args:
-        comm: All ranks, of whatever group.
-        replica_of: Rank -> replica number.
-        group_of: Rank -> group number; the ranks of a replica are in one group.
-        n: Entries of the vectors that will travel.
+        comm: The communicator of all ranks, in any group.
+        replica_of: The replica index of each rank.
+        group_of: The group index of each rank; all ranks of a replica are in the same group.
+        n: Number of elements in the vectors that will be communicated.
 
     Attributes:
-        rank: This rank's replica, numbered inside the group.
-        size: Replicas in the group.
-        inside: The ranks of this replica.
-        across: The ranks at this rank's place in the group's replicas, numbered as these are; None
-            on a rank without a place, where its replica has more ranks than the smallest of the
-            group.
-        everyone: Whether all ranks are in this group.
-        part: What of a vector this rank carries; nothing without a place.
-        group_of: As given.
-        layout: Every rank's replica and group, which a checkpoint keeps.
+        rank: Index of this rank's replica within the group.
+        size: Number of replicas in the group.
+        inside: The communicator of this replica's ranks.
+        across: The communicator of the ranks with this rank's local index in each of the group's
+            replicas, ordered by replica. None on a surplus rank, whose local index does not exist
+            in the group's smallest replica.
+        everyone: True if the group contains all ranks.
+        part: The slice of a vector that this rank communicates; empty on a surplus rank.
+        group_of: The group index of each rank.
+        layout: Every rank's replica and group as a string, stored in checkpoints.
     """
 
     def __init__(
@@ -138,16 +148,16 @@ class ReplicaGroup:
     ) -> None:
         me, self.group_of = comm.rank, tuple(group_of)
         self.layout = " ".join(f"{r}/{g}" for r, g in zip(replica_of, group_of, strict=True))
-        mine = [rank for rank in range(comm.size) if group_of[rank] == group_of[me]]
-        self.everyone = len(mine) == comm.size
-        replicas = numbered([replica_of[rank] for rank in mine])
-        self.rank = replicas[mine.index(me)]
+        group_ranks = [rank for rank in range(comm.size) if group_of[rank] == group_of[me]]
+        self.everyone = len(group_ranks) == comm.size
+        replicas = numbered([replica_of[rank] for rank in group_ranks])
+        self.rank = replicas[group_ranks.index(me)]
         self.size = max(replicas) + 1
         places = int(np.bincount(replicas).min())
         self.inside = comm.split_by(replica_of)
         place = self.inside.rank if self.inside.rank < places else None
-        at = ranks_in(replica_of)
-        places_of = [group * comm.size + at[r] for r, group in enumerate(group_of)]
+        local_ranks = ranks_in(replica_of)
+        places_of = [group * comm.size + local_ranks[r] for r, group in enumerate(group_of)]
         across = comm.split_by(places_of, order=numbered(replica_of))
         self.across = None if place is None else across
         self._parts = [slice(*shard_bounds(n, p, places)) for p in range(places)]
@@ -158,10 +168,10 @@ class ReplicaGroup:
             self._node_sum = NodeSum(self.across, longest * 8)
 
     def adopt(self, state: State) -> State:
-        """Collective over the group. What a checkpoint holds of a rule, as these members have it.
+        """Adapt a rule's checkpointed state to the current replica layout.
 
-        Where the rule had other members, vectors become their mean over the present ones, and what
-        belongs to a single rank is left out. The first release kept no `layout`.
+        If the layout changed, vectors are averaged over the current replicas and per-rank tensors
+        are dropped. Checkpoints of the first release have no `layout`. Collective over the group.
         """
         if state.counters.get("layout", self.layout) == self.layout:
             return state
@@ -173,11 +183,13 @@ class ReplicaGroup:
         return State(tensors, state.counters)
 
     def sum(self, vector_N: np.ndarray, by: AllReduce = _as_it_is) -> None:
-        """Collective over the group. In place: the sum over replicas, equal on all ranks.
+        """Sum a vector in place over the replicas; the result is identical on all ranks.
+
+        Collective over the group.
 
         Args:
-            vector_N: (n,) float32 or float64, equal on the ranks of a replica.
-            by: How parts of it are summed between nodes.
+            vector_N: (n,) float32 or float64, identical on the ranks of a replica.
+            by: The all-reduce to use between nodes.
         """
         if self.size == 1:
             return
@@ -188,13 +200,16 @@ class ReplicaGroup:
         self.spread(vector_N)
 
     def mean(self, vector_N: np.ndarray, by: AllReduce = _as_it_is) -> None:
-        """Collective over the group. In place: the mean over replicas, equal on all ranks."""
+        """Average a vector in place over the replicas. Collective over the group."""
         if self.size > 1:
             self.sum(vector_N, by)
             vector_N /= self.size
 
     def broadcast(self, vector_N: np.ndarray, root: int) -> None:
-        """Collective over the group. In place: replica `root`'s vector; crosses each link once."""
+        """Broadcast replica `root`'s vector in place, sending it once over each link.
+
+        Collective over the group.
+        """
         if self.size == 1:
             return
         if self.across is not None:
@@ -203,24 +218,24 @@ class ReplicaGroup:
             self.spread(vector_N)
 
     def gather(self, numbers: Sequence[float]) -> np.ndarray:
-        """Collective over the group. (size, len(numbers)) float64: what every replica said.
+        """All-gather a few numbers from every replica into a (size, len(numbers)) float64 array.
 
-        `numbers` are equal on the ranks of a replica.
+        `numbers` must be identical on the ranks of a replica. Collective over the group.
         """
-        said = b""
+        gathered = b""
         if self.across is not None:
-            own = np.asarray(numbers, np.float64).tobytes()
-            said = b"".join(self.across.allgather_bytes(own))
+            local = np.asarray(numbers, np.float64).tobytes()
+            gathered = b"".join(self.across.allgather_bytes(local))
         if len(self._parts) < self.inside.size:
-            said = self.inside.broadcast_bytes(said if self.inside.rank == 0 else None, 0)
-        return np.frombuffer(said, np.float64).reshape(self.size, len(numbers))
+            gathered = self.inside.broadcast_bytes(gathered if self.inside.rank == 0 else None, 0)
+        return np.frombuffer(gathered, np.float64).reshape(self.size, len(numbers))
 
     def receive(
         self, vector_N: np.ndarray, dests: Sequence[int], sources: Sequence[int]
     ) -> list[np.ndarray]:
-        """Collective over the group. Send the vector to some replicas, take those of others.
+        """Send a vector to the replicas `dests` and receive the vectors of `sources`.
 
-        Every rank passes lists that fit those of the others.
+        The lists of all replicas must match each other. Collective over the group.
 
         Returns:
             The vectors of `sources`, in that order, each (n,).
@@ -228,22 +243,24 @@ class ReplicaGroup:
         arrived = [np.empty_like(vector_N) for _ in sources]
         if self.across is not None:
             part, across = self.part, self.across
-            under_way = [
+            handles = [
                 across.irecv(received[part], source)
                 for received, source in zip(arrived, sources, strict=True)
             ]
-            under_way += [across.isend(vector_N[part], dest) for dest in dests]
-            for handle in under_way:
+            handles += [across.isend(vector_N[part], dest) for dest in dests]
+            for handle in handles:
                 handle.wait()
         for received in arrived:
             self.spread(received)
         return arrived
 
     def exchange_pieces(self, vector_N: np.ndarray) -> np.ndarray:
-        """Collective over the group. (size, K): row i is this rank's piece of replica i's vector.
+        """Transpose the replicas' vectors by an all-to-all. Collective over the group.
 
-        A part is cut in `size` equal pieces, zeros behind its end. A rank without a place gets no
-        columns.
+        This rank's part of the vector is zero-padded and cut into `size` equal pieces.
+
+        Returns:
+            (size, K): row i is this rank's piece of replica i's vector. K is 0 on a surplus rank.
         """
         if self.across is None:
             return np.empty((self.size, 0), vector_N.dtype)
@@ -256,7 +273,10 @@ class ReplicaGroup:
         return rows.reshape(self.size, piece)
 
     def join_pieces(self, piece_K: np.ndarray, vector_N: np.ndarray) -> None:
-        """Collective over the group. `vector_N` becomes what all ranks' pieces make up."""
+        """All-gather every rank's piece into the full `vector_N`. Collective over the group.
+
+        The pieces are laid out as `exchange_pieces` cuts them.
+        """
         if self.across is not None:
             joined = self.gather_rows(piece_K).ravel()
             part_K = vector_N[self.part]
@@ -264,10 +284,10 @@ class ReplicaGroup:
         self.spread(vector_N)
 
     def gather_rows(self, row_K: np.ndarray) -> np.ndarray:
-        """Collective over the ranks at this place. (size, K): every replica's row.
+        """All-gather one row per replica into a (size, K) array. Collective over `across`.
 
-        Rows go round a ring, so that between nodes each crosses a link once; a non-blocking
-        all-gather of Open MPI's would send it to every rank of the other node.
+        Rows pass around a ring, so each crosses a link between nodes once. Open MPI's non-blocking
+        all-gather would send it to every rank of the other node.
         """
         assert self.across is not None
         rows_MK = np.empty((self.size, row_K.size), row_K.dtype)
@@ -280,7 +300,10 @@ class ReplicaGroup:
         return rows_MK
 
     def sum_pieces(self, numbers: np.ndarray) -> None:
-        """Collective over the group. In place: sums, over all pieces, of numbers of each piece."""
+        """All-reduce partial sums that each rank computed on its piece of a vector, in place.
+
+        Collective over the group.
+        """
         if self.across is not None:
             self.across.allreduce(numbers)
         else:
@@ -289,7 +312,10 @@ class ReplicaGroup:
             self.inside.allreduce(numbers)
 
     def mailbox(self) -> Mailbox:
-        """Collective over the group. Messages between replicas; `poll` is collective over each."""
+        """Create a mailbox for asynchronous messages between replicas. Collective over the group.
+
+        Its `poll` is collective over each replica.
+        """
         box = None
         if self.inside.rank == 0:
             assert self.across is not None
@@ -297,12 +323,12 @@ class ReplicaGroup:
         return Relay(box, self.inside)
 
     def close(self) -> None:
-        """Collective over the group. Free the shared memory."""
+        """Free the shared memory used for sums within a node. Collective over the group."""
         if self._node_sum is not None:
             self._node_sum.close()
 
     def spread(self, vector_N: np.ndarray) -> None:
-        """Collective over the replica. In place: every place's part comes to all of its ranks."""
+        """All-gather the ranks' parts of a vector in place. Collective over the replica."""
         if self.inside.size > 1:
             for place, part in enumerate(self._parts):
                 self.inside.broadcast(vector_N[part], place)

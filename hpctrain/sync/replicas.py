@@ -1,7 +1,8 @@
-"""Which ranks hold equal parameters, and which of them belong together at every scope.
+"""Assign ranks to replicas, and replicas to the groups that each sync rule covers.
 
-A replica is the ranks over which an exchange sums gradients at every step: all ranks, those of a
-node, a group or a switch (`exchange.scope`), or a single rank (exchange.kind = "none").
+A replica is the set of ranks that all-reduce gradients at every step and so have identical
+parameters: all ranks, those of a node, a group or a switch (`exchange.scope`), or a single rank
+(exchange.kind = "none").
 """
 
 from __future__ import annotations
@@ -20,54 +21,55 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Replicas:
-    """The replicas, and this rank's own."""
+    """The assignment of all ranks to model replicas, and this rank's position in it."""
 
     of_rank: tuple[int, ...]
-    """Rank -> replica number, by first appearance."""
+    """Replica index of each rank; replicas are numbered in order of their first rank."""
     inside: Communicator
-    """The ranks of this rank's replica."""
+    """Communicator of the ranks in this rank's replica."""
     rank: int
-    """This rank, of all."""
+    """Global rank of this process."""
     parties: tuple[int, ...] = ()
-    """Replica -> how many its exchange has; see `state.Pieces`."""
+    """Number of compression groups in each replica's gradient exchange; see `state.Pieces`."""
 
     @classmethod
     def make(cls, comm: Communicator, of_rank: Sequence[int]) -> Replicas:
-        """Collective. From rank -> replica number."""
+        """Create the layout from each rank's replica index, splitting `comm`. Collective."""
         return cls(tuple(of_rank), comm.split_by(of_rank), comm.rank)
 
     def with_parties(self, comm: Communicator, exchange: State) -> Replicas:
-        """Collective. The same, knowing the parties of every replica's exchange.
+        """Return a copy that also has each replica's number of compression groups. Collective.
 
         Args:
-            comm: All ranks.
-            exchange: The state of this rank's.
+            comm: The communicator of all ranks.
+            exchange: The state of this rank's gradient exchange.
         """
-        own = max((p.pieces.parties for p in exchange.tensors.values() if p.pieces), default=0)
-        parties = comm.allgather_json(own)
+        local = max((p.pieces.parties for p in exchange.tensors.values() if p.pieces), default=0)
+        counts = comm.allgather_json(local)
         firsts = [self.of_rank.index(number) for number in range(self.count)]
-        return replace(self, parties=tuple(parties[rank] for rank in firsts))
+        return replace(self, parties=tuple(counts[rank] for rank in firsts))
 
     @property
     def count(self) -> int:
-        """How many there are."""
+        """Number of model replicas in the run."""
         return max(self.of_rank) + 1
 
     @property
     def mine(self) -> int:
-        """The number of this rank's."""
+        """Index of the replica that this rank belongs to."""
         return self.of_rank[self.rank]
 
     @property
     def ranks(self) -> tuple[int, ...]:
-        """Of this rank's replica, ascending; the first writes its checkpoints."""
+        """Global ranks of this rank's replica, ascending; the first writes its checkpoints."""
         return tuple(r for r, number in enumerate(self.of_rank) if number == self.mine)
 
     def each_its_own(self, state: State) -> State:
-        """Local. A state whose replicated tensors are equal within a replica only.
+        """Mark a state's replicated tensors as per-replica, so each replica checkpoints its own.
 
-        With other replicas than those that wrote it, every new one starts at the old ones' mean,
-        and what waits in an exchange keeps its sum over all parties, as a mean over replicas.
+        After a resume with different replicas, each starts at the mean of the old ones.
+        Error-feedback residuals keep their sum over all compression groups, averaged over replicas.
+        Local.
         """
         if self.count == 1:
             return state
@@ -76,10 +78,10 @@ class Replicas:
         for name, placed in state.tensors.items():
             if placed.placement == "replicated" and placed.tensor.dtype.is_floating_point:
                 placed = replace(placed, placement="replica", resize="mean", owner=owner)
-            elif placed.pieces is not None and placed.resize == "keep":  # spread by fully_shard
+            elif placed.pieces is not None and placed.resize == "keep":  # sharded by fully_shard
                 pieces = replace(placed.pieces, party=self.mine, parties=self.count)
                 placed = replace(placed, resize="mean", pieces=pieces)
-            elif placed.pieces is not None:  # each replica has parties of its own
+            elif placed.pieces is not None:  # each replica has its own compression groups
                 pieces = replace(
                     placed.pieces,
                     party=sum(self.parties[: self.mine]) + placed.pieces.party,
@@ -91,10 +93,10 @@ class Replicas:
 
 
 def require_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: str) -> None:
-    """Local. Refuse groups that cut a replica, or that hold one each.
+    """Check that no synchronization group splits a replica. Local.
 
     Raises:
-        ConfigError: names the ranks and what to do.
+        ConfigError: two ranks of one replica are in different groups; the message names them.
     """
     groups: dict[int, int] = {}
     for rank, replica in enumerate(of_rank):
@@ -108,14 +110,14 @@ def require_nested(of_rank: Sequence[int], group_of: Sequence[int], scope: str) 
 
 
 def require_joined(of_rank: Sequence[int], groups: Iterable[Sequence[int]]) -> None:
-    """Local. Refuse rules that leave some replicas apart for ever.
+    """Check that the sync rules connect every replica to every other, at least indirectly. Local.
 
     Args:
-        of_rank: Rank -> replica number.
-        groups: Of every rule, rank -> group number.
+        of_rank: The replica index of each rank.
+        groups: For every rule, the group index of each rank.
 
     Raises:
-        ConfigError: names two ranks that never meet, nor do those that they meet.
+        ConfigError: two ranks never synchronize, not even through others; the message names them.
     """
     links = [of_rank, *groups]
     before: set[int] = set()
@@ -125,24 +127,24 @@ def require_joined(of_rank: Sequence[int], groups: Iterable[Sequence[int]]) -> N
         for group_of in links:
             near = {group_of[rank] for rank in joined}
             joined = {rank for rank, group in enumerate(group_of) if group in near}
-    if apart := set(range(len(of_rank))) - joined:
+    if isolated := set(range(len(of_rank))) - joined:
         raise ConfigError(
-            f"the [[sync]] rules never bring rank 0 and rank {min(apart)} together: they would "
+            f"the [[sync]] rules never bring rank 0 and rank {min(isolated)} together: they would "
             'train apart for ever. Add a rule with scope = "world", or widen the last one\'s scope'
         )
 
 
 Scopes = Callable[[str], tuple[int, ...]]
-"""Scope -> (rank -> group number)."""
+"""A function that maps a scope name to the group index of each rank."""
 
 
 def rule_groups(
     names: Iterable[str], scopes: Scopes, topology: Topology, of_rank: Sequence[int]
 ) -> list[tuple[int, ...]]:
-    """Return each rank's group number under each rule, given the rules' scopes. Local.
+    """Return each rank's group index under each rule, given the rules' scopes. Local.
 
     Raises:
-        ConfigError: a scope cuts a replica, or some replicas never meet.
+        ConfigError: a scope splits a replica, or some replicas would never synchronize.
     """
     groups = []
     for name in names:
@@ -154,7 +156,7 @@ def rule_groups(
 
 
 def cross_groups(topology: Topology, of_rank: Sequence[int]) -> tuple[int, ...]:
-    """Local. Rank -> its replica's place among those of its node: the scope "cross"."""
+    """Return each rank's group for scope "cross": its replica's index within its node. Local."""
     places: list[int] = []
     for rank, replica in enumerate(of_rank):
         node = topology.node_of[rank]

@@ -1,14 +1,16 @@
-"""What all rules share: when they act, over whom, and what a running one offers."""
+"""The `Rule` interface of parameter synchronization methods, and its base classes."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from torch import Tensor
 
-from hpctrain.errors import ConfigError
+from hpctrain.errors import ConfigError, NonFinite
+from hpctrain.models import vector_ops
 from hpctrain.state import State
 from hpctrain.sync.payload import TravellingVector
 from hpctrain.sync.replica_group import ReplicaGroup
@@ -18,56 +20,60 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import RuleTable
 
 Phase = Literal["before_update", "after_update"]
-"""before_update: after backward, on the parameters at which the gradient was taken."""
+"""Point in the training step at which a rule runs. "before_update" is after the backward pass, on
+the parameters at which the gradient was computed; "after_update" is after the optimizer step.
+"""
 
 
 @dataclass(frozen=True)
 class StepInfo:
-    """A step on this rank, as rules see it."""
+    """The current training step on this rank (progress, learning rate, loss), passed to rules."""
 
     elapsed: Elapsed
     lr: float
-    """Of this step."""
+    """Learning rate of this step."""
     loss_sum: float
-    """Over this rank's samples of this step."""
+    """Sum of the losses of this rank's samples in this step."""
     samples: int
-    """This rank's samples of this step."""
+    """Number of samples that this rank processed in this step."""
 
     @property
     def step(self) -> int:
-        """Steps of this rank, with the one under way."""
+        """Number of steps taken by this rank, including the current one."""
         return self.elapsed.step
 
     @property
     def epoch(self) -> float:
-        """Passes over the training set before this step."""
+        """Fractional number of epochs completed before this step."""
         return self.elapsed.epoch
 
 
 @dataclass(frozen=True)
 class RuleContext:
-    """What a running rule works with."""
+    """The replica group, payload and callbacks that a synchronization rule is built with."""
 
     members: ReplicaGroup
     payload: TravellingVector
     gradient_norm: Callable[[], float]
-    """Euclidean norm of the gradient of the step under way, before it was clipped; local."""
+    """Returns the Euclidean norm of the current step's gradient before clipping. Local."""
     probe: Callable[[], tuple[float, int]] | None = None
-    """This rank's share of a forward pass over the probe batch: (sum of losses, samples)."""
+    """Runs a forward pass on this rank's part of the probe batch; returns (loss sum, samples)."""
     lr_base: float = 1.0
-    """The largest step size of the run."""
+    """Peak learning rate of the run."""
     seed: int = 0
 
 
 Ground = RuleContext
-"""The name that release 0.1.0 documented."""
+"""Alias of `RuleContext`, the name that release 0.1.0 documented."""
 
 
 def require_dtype(config: RuleTable, params_P: Tensor) -> None:
-    """Refuse parameters that the rule cannot send, where no [train] table describes them. Local.
+    """Check that the rule can communicate parameters of this dtype. Local.
+
+    A custom training loop has no [train] section, so the dtype is only known from the model.
 
     Raises:
-        ConfigError: with what is allowed.
+        ConfigError: the dtype is not supported; the message lists the allowed ones.
     """
     try:
         config.require_dtype(str(params_P.dtype).removeprefix("torch."))
@@ -75,49 +81,72 @@ def require_dtype(config: RuleTable, params_P: Tensor) -> None:
         raise ConfigError(str(error)) from None
 
 
-class Rule(Protocol):
-    """A running rule; a config's `build` makes it.
+def rms_distance(members: ReplicaGroup, vector_N: Tensor, reference_N: Tensor) -> float:
+    """Return the root mean square over replicas of |vector - reference|. Collective over the group.
 
-    At a step the loop calls `observe` and then, where `due`, `meet`, in the phase that `phase`
-    says. All members agree on the steps at which they meet.
+    Raises:
+        NonFinite: some replica's distance is inf or NaN.
+    """
+    square = float(vector_ops.distance(vector_N, reference_N) ** 2)
+    distance = math.sqrt(members.gather([square]).mean())
+    if not math.isfinite(distance):
+        raise NonFinite("the parameters of a replica are inf or NaN")
+    return distance
+
+
+class Rule(Protocol):
+    """Interface of a parameter synchronization method, as returned by `RuleTable.build`.
+
+    At every step, in the phase given by `phase`, the training loop calls `observe` and then, if
+    `due` returns True, `meet`. All replicas of the group agree on the steps at which they
+    synchronize.
     """
 
     phase: Phase
     members: ReplicaGroup
-    """Whom it reconciles."""
+    """The group of replicas that this rule synchronizes."""
     mends: bool
-    """Whether a replica whose parameters are not finite is brought back."""
+    """True if the rule recovers a replica whose parameters have become inf or NaN."""
 
     def observe(self, at: StepInfo) -> None:
-        """See a step of this rank. Collective over the replica; may pull the parameters."""
+        """Process one training step of this rank; may modify the parameters.
+
+        Called at every step, also between synchronization rounds. Collective over the replica.
+        """
         ...
 
     def due(self, at: StepInfo) -> bool:
-        """Whether the members meet at this step. Local."""
+        """Return True if the replicas must synchronize at this step. Local."""
         ...
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Collective over the members. Reconcile in place.
+        """Run one synchronization round, updating the payload in place. Collective over the group.
 
         Args:
-            at: The step.
-            vector_N: (N,) what `TravellingVector.pack` gave: parameters first.
+            at: The current training step.
+            vector_N: (N,) the packed payload from `TravellingVector.pack`, parameters first.
 
         Raises:
-            NonFinite: no member has finite parameters.
+            NonFinite: no replica has finite parameters.
         """
         ...
 
     def finish_pending(self) -> None:
-        """Collective over the members. End what is under way, before parameters are looked at."""
+        """Complete in-flight communication before the parameters are evaluated or checkpointed.
+
+        Collective over the group.
+        """
         ...
 
     def tally(self) -> dict[str, float]:
-        """Local. Numbers for metrics.jsonl; of a meeting, equal on all members."""
+        """Return this rule's metrics for metrics.jsonl. Local.
+
+        The metrics of a synchronization round are identical on all replicas of the group.
+        """
         ...
 
     def remark(self) -> str:
-        """A warning for people, "" where there is none. Local."""
+        """Return a warning message for the user, or "" if there is none. Local."""
         ...
 
     def state(self) -> State: ...
@@ -126,77 +155,74 @@ class Rule(Protocol):
 
 
 class PeriodicRule:
-    """A rule whose members meet; what most rules have in common.
+    """Base class of rules whose replicas synchronize in periodic, blocking rounds.
 
     Args:
-        config: When they meet.
-        context: Who they are.
-        period: Epoch -> `every`, where the rule does not take its config's.
+        config: The rule's configuration section, which gives the period and its unit.
+        context: Provides the replica group.
+        period: Maps the epoch to the period, to override the configured one.
     """
 
     phase: Phase = "after_update"
     mends = False
 
     def __init__(
-        self,
-        config: RuleTable,
-        context: RuleContext,
-        period: Callable[[float], int] | None = None,
+        self, config: RuleTable, context: RuleContext, period: Callable[[float], int] | None = None
     ) -> None:
         self.members = context.members
         self._trigger = Trigger(config.unit, period or config.period)
         self._tally: dict[str, float] = {}
 
     def observe(self, at: StepInfo) -> None:
-        """Nothing happens between meetings. Local."""
+        """Do nothing between synchronization rounds; override to act at every step. Local."""
 
     def due(self, at: StepInfo) -> bool:
-        """As `Rule.due`."""
+        """Return True if a full period has passed since the last synchronization round. Local."""
         return self._trigger.due(at.elapsed)
 
     def held(self, at: StepInfo, tally: dict[str, float]) -> None:
-        """The members have met. Local."""
+        """Mark a synchronization round as done and store its metrics; call it in `meet`. Local."""
         self._trigger.held(at.elapsed)
         self._tally = tally
 
     def tally(self) -> dict[str, float]:
-        """As `Rule.tally`."""
+        """Return the metrics of the last synchronization round. Local."""
         return self._tally
 
     def recall(self, tally: dict[str, float]) -> None:
-        """Take back what `tally` said before a stop. Local."""
+        """Restore the last synchronization round's metrics from a checkpoint. Local."""
         self._tally = tally
 
     def remark(self) -> str:
-        """As `Rule.remark`: nothing."""
+        """Return a warning message for the user; by default there is none (""). Local."""
         return ""
 
     def finish_pending(self) -> None:
-        """As `Rule.finish_pending`: nothing is under way."""
+        """Do nothing: blocking rounds leave no communication in flight."""
 
     def state(self) -> State:
-        """When the members last met. Local."""
+        """Return the time of the last synchronization round, for the checkpoint. Local."""
         return State({}, self._trigger.counters())
 
     def load_state(self, state: State) -> None:
-        """Local."""
+        """Restore the time of the last synchronization round from a checkpoint. Local."""
         self._trigger.load_counters(state.counters)
 
 
 class PolledRule:
-    """A rule whose members never meet: messages are posted, and polled at every step."""
+    """Base class of asynchronous rules, which post messages and poll for them at every step."""
 
     phase: Phase = "after_update"
     mends = False
 
     def due(self, at: StepInfo) -> bool:
-        """Never. Local."""
+        """Return False: an asynchronous rule has no synchronization rounds. Local."""
         return False
 
     def meet(self, at: StepInfo, vector_N: Tensor) -> None:
-        """Not called: nobody waits."""
-        raise AssertionError("a polled rule holds no meetings")
+        """Raise `AssertionError`: an asynchronous rule never runs a blocking round."""
+        raise AssertionError("an asynchronous rule has no synchronization rounds")
 
     def remark(self) -> str:
-        """As `Rule.remark`: nothing."""
+        """Return a warning message for the user; by default there is none (""). Local."""
         return ""

@@ -1,12 +1,12 @@
-"""When the members of a rule meet: after steps of their own, of all together, or after seconds.
+"""Decide when a synchronization round is due, by local steps, mean steps or seconds.
 
-    steps:        every rank makes `every` steps
-    total_steps:  all ranks together make `every` steps each on average; a fast one makes more
-    seconds:      `every` seconds have passed since the last meeting
+    steps:        every rank takes `every` steps
+    total_steps:  the ranks take `every` steps on average; a fast rank takes more
+    seconds:      `every` seconds have passed since the last round
 
-The last two go by what all ranks said when they last heard from each other (`agreement`), beside
-the training: equal numbers on all of them, which reach each after another step of its own. All go
-to the same meeting then; who comes first waits there, and nowhere else.
+The last two use the latest result of the control plane's non-blocking all-reduce. That result is
+identical on all ranks, but reaches each at a different local step. All ranks then enter the same
+round, which is the only place where a fast rank waits.
 
 Source of total_steps: Teng et al. 2019, arXiv 1905.10395, algorithm 2, where a server counts.
 """
@@ -24,27 +24,27 @@ Unit = Literal["steps", "total_steps", "seconds"]
 
 @dataclass(frozen=True)
 class Elapsed:
-    """How far a rank and the run are."""
+    """Training progress in each unit that a synchronization period can be measured in."""
 
     step: int
-    """Steps of this rank, with the one under way."""
+    """Number of steps taken by this rank, including the current one."""
     epoch: float
     total_steps: float = 0.0
-    """Steps per rank, on average, as last heard from all."""
+    """Mean number of steps per rank, from the latest control all-reduce."""
     seconds: float = 0.0
-    """Since the start of this attempt, as last heard from all."""
+    """Seconds since this launch of the run started, from the latest control all-reduce."""
 
     def of(self, unit: Unit) -> float:
-        """In that unit. Local."""
+        """Return the progress in local steps, mean steps or seconds, as `unit` selects. Local."""
         return {"steps": self.step, "total_steps": self.total_steps, "seconds": self.seconds}[unit]
 
 
 class Trigger:
-    """Says when a meeting is due; the members agree.
+    """Tracks the last synchronization round and decides when the next is due on all replicas.
 
     Args:
-        unit: Of the period.
-        period: Epoch -> how long between meetings.
+        unit: Unit of the period.
+        period: Maps the epoch to the period between two rounds.
     """
 
     def __init__(self, unit: Unit, period: Callable[[float], int]) -> None:
@@ -52,21 +52,22 @@ class Trigger:
         self._last = 0.0
 
     def due(self, now: Elapsed) -> bool:
-        """Whether to meet after this step of this rank. Local."""
+        """Return True if a full period has passed since the last synchronization round. Local."""
         return now.of(self._unit) - self._last >= self._period(now.epoch)
 
     def held(self, now: Elapsed) -> None:
-        """The members have met. Local."""
+        """Record that the replicas have just synchronized. Local."""
         self._last = now.of(self._unit)
 
     def counters(self) -> dict[str, Counter]:
-        """What a checkpoint keeps. Local."""
+        """Return the time of the last round and its unit, for the checkpoint. Local."""
         return {"last_meeting": self._last, "unit": self._unit}
 
     def load_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Take it back. Local. Seconds count from the start of each attempt.
+        """Restore the time of the last synchronization round from a checkpoint. Local.
 
-        After a change of the unit, and where the rule is a new one, the members meet at once.
+        Seconds count from the start of each launch. If the unit changed or the rule is new, the
+        replicas synchronize at once.
         """
         if self._unit != "seconds" and counters.get("unit", self._unit) == self._unit:
             self._last = float(counters.get("last_meeting") or 0.0)

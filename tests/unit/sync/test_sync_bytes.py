@@ -1,4 +1,4 @@
-"""What every rule sends between nodes: the vector's bytes, equal to the table of docs/sync.md."""
+"""The bytes that each sync rule sends between nodes match the table in docs/sync.md."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ Sent = Callable[[list[int]], float]
 
 
 def links(graph: str) -> Sent:
-    """One vector for every neighbour on another node, where a round is one meeting."""
+    """Expect one vector per neighbour on another node in each synchronization round."""
 
     def sent(node_of: list[int]) -> float:
         weights = mixing_matrix(graph, len(node_of), 0)  # type: ignore[arg-type]
@@ -110,7 +110,7 @@ def sent_by_a_meeting(config: RuleTable, node_of: list[int], n: int) -> int:
 
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 @pytest.mark.parametrize("name", RULES)
-def test_a_meeting(name: str, node_of: list[int]) -> None:
+def test_bytes_of_a_sync_round(name: str, node_of: list[int]) -> None:
     config, sent = RULES[name]
     config = config.model_copy(update={"measure_every": 0} if "gossip" in name else {})
     short, long = (sent_by_a_meeting(config, node_of, n) for n in (SHORT, LONG))
@@ -119,7 +119,7 @@ def test_a_meeting(name: str, node_of: list[int]) -> None:
 
 
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
-def test_a_meeting_in_few_bits(node_of: list[int]) -> None:
+def test_bytes_of_an_int4_sync_round(node_of: list[int]) -> None:
     rule, chunks = Average(every=1, wire_dtype="int4"), 16
     short, long = (sent_by_a_meeting(rule, node_of, chunks * n * CHUNK) for n in (1, 2))
     assert long - short == whole(2)(node_of) * chunks * (SCALE_BYTES + CODE_BYTES)
@@ -127,7 +127,7 @@ def test_a_meeting_in_few_bits(node_of: list[int]) -> None:
 
 @pytest.mark.parametrize("form", ["direction", "projection"])
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
-def test_fedaware(form: str, node_of: list[int]) -> None:
+def test_bytes_of_a_fedaware_round(form: str, node_of: list[int]) -> None:
     """An all-to-all, an all-gather, and for the projection an average."""
     config = FedAware(every=1, form=form)  # type: ignore[arg-type]
     short, long = (sent_by_a_meeting(config, node_of, n) for n in (SHORT, LONG))
@@ -137,7 +137,7 @@ def test_fedaware(form: str, node_of: list[int]) -> None:
 
 
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
-def test_qsparse(node_of: list[int]) -> None:
+def test_bytes_of_a_qsparse_round(node_of: list[int]) -> None:
     """Every replica's picked entries pass all edges of a ring but one, 4 bytes each."""
     config, rows = Qsparse(every=1, density=0.1), ring(node_of) * len(node_of)
     short, long = (sent_by_a_meeting(config, node_of, n) for n in (SHORT, LONG))
@@ -147,7 +147,7 @@ def test_qsparse(node_of: list[int]) -> None:
 
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 @pytest.mark.parametrize("name", ["leader", "elastic", "downpour"])
-def test_an_asynchronous_exchange(name: str, node_of: list[int]) -> None:
+def test_bytes_of_an_asynchronous_exchange(name: str, node_of: list[int]) -> None:
     """A pull takes one vector; a centre's exchange brings all pieces of it and takes all back."""
     config: RuleTable = {
         "leader": Leader(every=2, asynchronous=True),
@@ -169,15 +169,15 @@ def test_an_asynchronous_exchange(name: str, node_of: list[int]) -> None:
         return ranked
 
     short, long = (run_threads(len(node_of), body(n), node_of=node_of) for n in (SHORT, LONG))
-    assert [made for _, made in short] == [made for _, made in long]
+    assert [built for _, built in short] == [built for _, built in long]
     vectors = (sum(b for b, _ in long) - sum(b for b, _ in short)) / ((LONG - SHORT) * 8)
     nodes = np.array(node_of)
     elsewhere = (nodes[:, None] != nodes).sum(1)
-    made = np.array([made for _, made in long])
-    assert made.sum() > 0
+    built = np.array([built for _, built in long])
+    assert built.sum() > 0
     if name == "leader":  # all follow rank 0
-        assert vectors == (made * (nodes != nodes[0])).sum()
+        assert vectors == (built * (nodes != nodes[0])).sum()
     elif name == "elastic":
-        assert vectors == (made * 2 * elsewhere / len(node_of)).sum()
+        assert vectors == (built * 2 * elsewhere / len(node_of)).sum()
     else:  # every question comes with a push; the last answers are still on their way
-        assert vectors == ((made + (made + 1)) * elsewhere / len(node_of)).sum()
+        assert vectors == ((built + (built + 1)) * elsewhere / len(node_of)).sum()

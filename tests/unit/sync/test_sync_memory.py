@@ -1,4 +1,4 @@
-"""What rules take back after a stop, what they make of buffers, and what members agree on."""
+"""Sync rules across a resume, their handling of buffers, and agreement between replicas."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 def running(comm, module, config, group_of=None):
-    """A rule among single ranks, and what it moves."""
+    """Return a rule over single-rank replicas, and its payload."""
     flat = FlatModel(module)
     payload = TravellingVector(flat, {}, comm.split_by(range(comm.size)), config.buffers)
     members = ReplicaGroup(comm, range(comm.size), group_of or [0] * comm.size, payload.size)
@@ -28,7 +28,7 @@ def running(comm, module, config, group_of=None):
 
 
 def take_back(rule, first, payload):
-    """What a checkpoint holds of the first rule is given to the other."""
+    """Load the first rule's checkpoint state into the other rule."""
     first.finish_pending()
     saved = Rules([NamedRule("0", first, payload)]).state()
     Rules([NamedRule("0", rule, payload)]).load_state(saved)
@@ -44,7 +44,7 @@ def step(rule, payload, elapsed, loss=1.0, lr=0.1):
     return met
 
 
-def test_seconds_between_meetings_count_afresh_in_every_attempt():
+def test_a_period_in_seconds_restarts_at_every_launch():
     def body(comm):
         config = Average(every=10, unit="seconds")
         first, payload = running(comm, nn.Linear(1, 1), config)
@@ -56,7 +56,7 @@ def test_seconds_between_meetings_count_afresh_in_every_attempt():
     assert run_threads(2, body) == [[False, True, False]] * 2
 
 
-def test_members_meet_at_once_after_a_change_of_the_unit():
+def test_replicas_sync_at_once_after_a_change_of_the_unit():
     def body(comm):
         first, payload = running(comm, nn.Linear(1, 1), Average(every=60, unit="seconds"))
         assert step(first, payload, Elapsed(500, 0.0, seconds=7200.0))
@@ -83,7 +83,7 @@ def test_members_meet_at_once_after_a_change_of_the_unit():
     ],
     ids=lambda value: value.kind if hasattr(value, "kind") else None,
 )
-def test_another_rule_goes_on_unless_it_has_a_start_of_its_own(before, after, fits):
+def test_a_changed_rule_resumes_unless_it_needs_missing_state(before, after, fits):
     def body(comm):
         first, again = (running(comm, nn.Linear(2, 1), config) for config in (before, after))
         saved = Rules([NamedRule(before.kind, *first)]).state()
@@ -94,7 +94,7 @@ def test_another_rule_goes_on_unless_it_has_a_start_of_its_own(before, after, fi
         run_threads(2, body)
 
 
-def test_a_leader_that_drips_goes_on_from_before_the_first_election():
+def test_leader_with_drip_resumes_from_before_the_first_election():
     def body(comm):
         config = Leader(every=3, drip=0.5)
         first, payload = running(comm, nn.Linear(1, 1), config)
@@ -106,7 +106,7 @@ def test_a_leader_that_drips_goes_on_from_before_the_first_election():
     assert run_threads(2, body) == [[False, True]] * 2
 
 
-def test_replicas_at_their_own_pace_break_ties_alike():
+def test_asynchronous_replicas_break_ties_alike():
     def body(comm):
         rule, payload = running(comm, nn.Linear(1, 1), Leader(every=1, unit="total_steps"))
         leaders = []
@@ -119,8 +119,8 @@ def test_replicas_at_their_own_pace_break_ties_alike():
     assert others == [first, first]
 
 
-def test_replicas_of_unequal_step_sizes_go_on_from_one_point():
-    """The step size follows the samples of a replica's update, which are not always as many."""
+def test_replicas_with_unequal_learning_rates_agree_after_a_round():
+    """A replica's learning rate scales with its sample count, which can differ between replicas."""
 
     def body(comm):
         module = nn.Linear(1, 1)
@@ -140,7 +140,7 @@ def test_replicas_of_unequal_step_sizes_go_on_from_one_point():
 
 
 def moved_by(config, rates):
-    """Where one replica stands after each meeting, whose gradient is always 1."""
+    """Return one replica's position after each round, for a constant gradient of 1."""
 
     def body(comm):
         module = nn.Linear(1, 1, bias=False, dtype=torch.float64)
@@ -156,7 +156,7 @@ def moved_by(config, rates):
     return run_threads(1, body)[0]
 
 
-def test_slow_momentum_is_that_of_a_whole_round_not_of_its_last_step():
+def test_slowmo_uses_the_mean_learning_rate_of_the_round():
     """A round of 0.4 in all, after one that ends in a short batch: 0.1 * (1 + 0.5 * 1) * 4."""
     first, second = moved_by(Average(every=4, outer=SlowMo()), [0.13, 0.13, 0.13, 0.01] + 4 * [0.1])
     assert first[1] == pytest.approx(-0.4)
@@ -165,20 +165,20 @@ def test_slow_momentum_is_that_of_a_whole_round_not_of_its_last_step():
 
 @pytest.mark.parametrize("rates", [[0.0, 0.0, 0.1, 0.1, 0.0, 0.0], [0.0] * 6])
 @pytest.mark.parametrize("keys", [{"outer": SlowMo()}, {"adapt": "diversity"}], ids=str)
-def test_rounds_without_a_step_size_move_nobody(keys, rates):
+def test_rounds_at_zero_learning_rate_change_nothing(keys, rates):
     met = dict(moved_by(Average(every=2, **keys), rates))
     assert [met[2], met[4], met[6]] == pytest.approx([0.0, -sum(rates), -sum(rates)])
 
 
 def test_a_warm_up_does_not_shorten_the_rounds_after_it():
     rates = [0.01 * min(number, 10) for number in range(1, 41)]
-    meetings = [number for number, _ in moved_by(Average(every=4, adapt="diversity"), rates)]
-    assert meetings == list(range(4, 41, 4))
+    rounds = [number for number, _ in moved_by(Average(every=4, adapt="diversity"), rates)]
+    assert rounds == list(range(4, 41, 4))
 
 
 @pytest.mark.parametrize("config", [Elastic(asynchronous=True), Downpour()])
-def test_the_centre_of_other_groups_starts_at_their_average(config):
-    """As many ranks: each had half of its group's centre, and has a quarter of the one for all."""
+def test_the_centre_restarts_at_the_average_after_regrouping(config):
+    """Same world size: each rank had half of its group's centre, and gets a quarter of the new."""
 
     def body(comm):
         first, payload = running(comm, nn.Linear(2, 4), config, [0, 0, 1, 1])
@@ -194,7 +194,7 @@ def test_the_centre_of_other_groups_starts_at_their_average(config):
 @pytest.mark.parametrize(
     "config", [Average(every=2, outer=SlowMo()), FedAware(every=2), Qsparse(every=2, density=1.0)]
 )
-def test_members_of_another_group_meet_at_one_point(config):
+def test_replicas_agree_in_the_first_round_after_regrouping(config):
     def body(comm):
         module = nn.Linear(2, 1)
         nn.init.constant_(module.weight, 1.0)
@@ -207,11 +207,11 @@ def test_members_of_another_group_meet_at_one_point(config):
             step(*rules[number > 4], Elapsed(number, 0.0))
         return module.weight.tolist()
 
-    found = run_threads(4, body)
-    assert found[0] == found[2] != found[1] == found[3]
+    result = run_threads(4, body)
+    assert result[0] == result[2] != result[1] == result[3]
 
 
-def test_the_leader_of_another_group_pulls_nobody():
+def test_an_old_leader_pulls_nobody_after_regrouping():
     def body(comm):
         config = Leader(every=4, drip=0.5)
         first, payload = running(comm, nn.Linear(1, 1), config, [0, 0, 1, 1])
@@ -235,7 +235,7 @@ def test_only_a_leader_of_all_replicas_is_named_in_evaluations(group_of, leaders
     assert set(run_threads(2, body)) == leaders
 
 
-def test_the_buffers_of_a_replica_travel_in_one_sum():
+def test_a_replica_averages_its_buffers_in_one_allreduce():
     def body(comm):
         module = nn.Sequential(nn.BatchNorm1d(2), nn.BatchNorm1d(3))
         for buffer in (module[0].running_mean, module[1].running_var):
@@ -249,7 +249,7 @@ def test_the_buffers_of_a_replica_travel_in_one_sum():
 
 
 @pytest.mark.parametrize("config", [Leader(every=1), Elastic(every=1), Average(every=1, pull=0.5)])
-def test_a_mask_of_attention_stays_what_it_is(config):
+def test_an_attention_mask_is_not_synchronized(config):
     mask = nn.Transformer.generate_square_subsequent_mask(2)
 
     def body(comm):
@@ -268,14 +268,14 @@ def test_the_centre_of_downpour_stays_among_the_variances_that_were_seen(turns):
         rule, payload = running(comm, layer, Downpour(every=10))
         samples = torch.Generator().manual_seed(comm.rank)
         turns_here = 1 if comm.rank else turns
-        seen = []
+        variances = []
         for number in range(1, 1 + 80 // turns_here):
             layer(0.1 * torch.randn(64, 1, generator=samples))
             step(rule, payload, Elapsed(number, 0.0))
-            seen.append(float(layer.running_var))
+            variances.append(float(layer.running_var))
             for _ in range(1, turns_here):
                 comm.yield_turn()
-        return min(seen)
+        return min(variances)
 
     assert min(run_threads(2, body)) > 0.007  # of 0.01
 
@@ -291,7 +291,7 @@ def test_a_score_keeps_its_losses_to_the_last_bit():
     assert run_threads(1, body) == [True]
 
 
-def test_who_leads_is_remembered_until_the_next_election():
+def test_the_leader_is_restored_until_the_next_election():
     def body(comm):
         first, again = (running(comm, nn.Linear(1, 1), Leader(every=4)) for _ in range(2))
         step(*first, Elapsed(4, 0.0), loss=2.0 - comm.rank)

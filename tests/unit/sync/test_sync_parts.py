@@ -1,4 +1,4 @@
-"""The parts of rules: bytes that cross nodes, mixing matrices, least norms, groups, leaders."""
+"""Building blocks of sync rules: traffic, mixing matrices, minimum norms, groups and leaders."""
 
 from __future__ import annotations
 
@@ -62,24 +62,24 @@ class TestBytes:
     "node_of", [[0], [0, 0, 0], [0, 1, 1], [0, 1, 0, 1, 1], [0, 0, 1, 1], [0, 1, 1, 0]]
 )
 @pytest.mark.parametrize("by_node", [False, True])
-def test_verbs_do_what_they_say(node_of, by_node):
+def test_replica_group_collectives_give_the_expected_results(node_of, by_node):
     size = len(node_of)
     replica_of = node_of if by_node else list(range(size))
     count = max(replica_of) + 1
 
     def body(comm):
         members = ReplicaGroup(comm, replica_of, [0] * size, 7)
-        mine = replica_of[comm.rank]
-        x = np.arange(7.0) + 10.0 * mine
+        local = replica_of[comm.rank]
+        x = np.arange(7.0) + 10.0 * local
         mean = x.copy()
         members.mean(mean)
         np.testing.assert_allclose(mean, np.arange(7.0) + 5.0 * (count - 1))
         led = x.copy()
         members.broadcast(led, count - 1)
         np.testing.assert_array_equal(led, np.arange(7.0) + 10.0 * (count - 1))
-        said = members.gather([mine, 2.0])
-        np.testing.assert_array_equal(said[:, 0], np.arange(count))
-        after, before = (mine + 1) % count, (mine - 1) % count
+        gathered = members.gather([local, 2.0])
+        np.testing.assert_array_equal(gathered[:, 0], np.arange(count))
+        after, before = (local + 1) % count, (local - 1) % count
         if count > 1:
             (arrived,) = members.receive(x, [after], [before])
             np.testing.assert_array_equal(arrived, np.arange(7.0) + 10.0 * before)
@@ -87,8 +87,8 @@ def test_verbs_do_what_they_say(node_of, by_node):
         joined = np.empty(7)
         members.join_pieces(rows.sum(0), joined)
         if members.across is not None:
-            told = members.gather_rows(np.array([mine, 3]))
-            np.testing.assert_array_equal(told, [[number, 3] for number in range(count)])
+            broadcast = members.gather_rows(np.array([local, 3]))
+            np.testing.assert_array_equal(broadcast, [[number, 3] for number in range(count)])
         np.testing.assert_allclose(joined, mean * count)
         gram = rows @ rows.T
         members.sum_pieces(gram)
@@ -99,7 +99,7 @@ def test_verbs_do_what_they_say(node_of, by_node):
     run_threads(size, body, node_of=node_of)
 
 
-def test_nodes_and_what_crosses_them_join_all():
+def test_node_and_cross_scopes_connect_all_replicas():
     require_joined(range(4), [[0, 1, 0, 1], [0, 0, 1, 1]])
 
 
@@ -181,20 +181,20 @@ def test_a_replica_without_samples_does_not_stop_the_common_direction(form, move
 
 
 def test_the_leader_keeps_its_parameters_bit_by_bit():
-    found = elect([3.0, 1.0, 2.0], [[0.1, 0.7], [0.3, 1e-9], [1e9, -2.0]])
-    assert [leader for _, leader in found] == [1, 1, 1]
-    assert found[1][0] == [0.3, 1e-9]
-    assert found[0][0] == pytest.approx([0.15, 0.525])
+    result = elect([3.0, 1.0, 2.0], [[0.1, 0.7], [0.3, 1e-9], [1e9, -2.0]])
+    assert [leader for _, leader in result] == [1, 1, 1]
+    assert result[1][0] == [0.3, 1e-9]
+    assert result[0][0] == pytest.approx([0.15, 0.525])
 
 
 @pytest.mark.parametrize(("lr", "pull"), [(0.05, 0.3), (0.1, 0.6), (0.4, 0.6)])
 def test_a_pull_falls_with_the_schedule_and_is_never_more_than_it_was_set_to(lr, pull):
-    """A scaled step size may lie above lr.base; a pull above 1 throws a replica past the leader."""
+    """A scaled learning rate may exceed lr.base; a pull above 1 would overshoot the leader."""
     assert Leader(pull=0.6, pull_follows_lr=True).pull_at(lr, 0.1) == pytest.approx(pull)
 
 
 @pytest.mark.parametrize("odd", [math.nan, math.inf, -math.inf])
-def test_a_replica_that_diverged_never_leads_and_is_brought_back(odd):
+def test_a_diverged_replica_never_leads_and_is_recovered(odd):
     by_loss = elect([odd, 5.0], [[1.0], [2.0]])
     assert [leader for _, leader in by_loss] == [1, 1]
     by_parameters = elect([0.0, 5.0], [[odd], [2.0]])
@@ -235,7 +235,7 @@ class Numbers:
         return np.arange(50) % 3
 
 
-def test_probe_samples_are_nobodys_to_train_on():
+def test_probe_samples_are_excluded_from_training():
     rest, probe = reserve(Numbers(), 10, seed=3)
     trained = rest.batch(np.arange(len(rest)), 0)[0].tolist()
     probed = probe.batch(np.arange(len(probe)), 0)[0].tolist()
@@ -244,7 +244,7 @@ def test_probe_samples_are_nobodys_to_train_on():
     assert (rest.labels() == np.array(trained) % 3).all()
 
 
-def test_images_beside_a_probe_travel_to_a_gpu_as_bytes():
+def test_images_are_still_sent_to_a_gpu_as_bytes_with_a_probe():
     pixels = np.arange(50, dtype=np.uint8).reshape(50, 1, 1, 1)
     rest, _ = reserve(ArraySamples(pixels, np.arange(50)), 10, seed=3)
     assert isinstance(rest, StoredSamples)
@@ -254,7 +254,7 @@ def test_images_beside_a_probe_travel_to_a_gpu_as_bytes():
     assert torch.equal(rest.expand(inputs), rest.batch(np.arange(40), 0)[0])
 
 
-def test_momentum_is_reset_at_meetings_and_not_by_the_drip():
+def test_momentum_is_reset_in_sync_rounds_and_not_by_the_drip():
     def body(comm):
         flat = FlatModel(nn.Linear(2, 1, bias=False, dtype=torch.float64))
         flat.params_P.add_(comm.rank)
@@ -263,7 +263,7 @@ def test_momentum_is_reset_at_meetings_and_not_by_the_drip():
         payload = TravellingVector(flat, {}, alone, forget=memory_P.zero_)
         members = ReplicaGroup(comm, range(2), [0, 0], payload.size)
         rule = Leader(every=2, drip=0.5).build(RuleContext(members, payload, flat.grad_norm))
-        kept = []
+        momentum = []
         for step in (1, 2, 3):
             memory_P.fill_(1.0)
             at = StepInfo(Elapsed(step, 0.0), 0.1, float(comm.rank), 1)
@@ -271,8 +271,8 @@ def test_momentum_is_reset_at_meetings_and_not_by_the_drip():
             if rule.due(at):
                 rule.meet(at, payload.pack())
                 payload.unpack()
-            kept.append(float(memory_P.sum()))
-        return kept
+            momentum.append(float(memory_P.sum()))
+        return momentum
 
     assert run_threads(2, body) == [[2.0, 0.0, 2.0]] * 2
 

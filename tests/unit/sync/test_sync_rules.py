@@ -18,7 +18,7 @@ POLLED = {
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 8])
 @pytest.mark.parametrize("name", rules.CASES)
-def test_textbook(name, size):
+def test_rules_match_their_textbook_formulas(name, size):
     case = rules.CASES[name]
     for nodes in ([0] * size, [rank % 2 for rank in range(size)], list(range(size))):
         run_threads(size, lambda comm: rules.equals_textbook(comm, case), node_of=nodes)
@@ -37,13 +37,13 @@ def test_one_rank_is_a_no_op(name):
 
 
 @pytest.mark.parametrize("name", rules.CASES)
-def test_another_rule_with_its_state_goes_on_as_it_would(name):
+def test_a_restored_rule_continues_identically(name):
     case = rules.CASES[name]
     run_threads(3, lambda comm: rules.state_continues_bitwise(comm, case.rule, case.dtype))
 
 
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 1, 2], [0, 0, 1, 1], [0, 1, 2, 3, 4, 5, 6, 7]])
-def test_an_average_crosses_between_nodes_in_few_bits(node_of):
+def test_an_int4_average_is_quantized_between_nodes(node_of):
     rule, size = Average(every=3, wire_dtype="int4"), len(node_of)
     case = rules.Case(rule, rules.in_four_bits(node_of), dtype=torch.float32)
     run_threads(size, lambda comm: rules.equals_textbook(comm, case), node_of=node_of)
@@ -54,5 +54,5 @@ def test_an_average_crosses_between_nodes_in_few_bits(node_of):
 
 
 @pytest.mark.parametrize("name", POLLED)
-def test_one_rank_is_a_no_op_without_meetings(name):
+def test_asynchronous_rules_are_a_no_op_on_one_rank(name):
     run_threads(2, lambda comm: rules.one_rank_is_a_no_op(comm, POLLED[name]))
