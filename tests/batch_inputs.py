@@ -1,4 +1,4 @@
-"""What tests give batch policies to see: noise and step times that were measured, so to say."""
+"""Synthetic inputs for testing batch size policies: noise estimates and step times."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ N = 10_000
 
 
 def noise(b_s, low=None, high=None, *, s2=1000.0):
-    """A resolved estimate; without b_s one that says "at least low"."""
+    """Return a resolved noise estimate; without `b_s`, an unresolved one of at least `low`."""
     if b_s is None:
         return NoiseEstimate(math.nan, low, math.inf, False, s2, -0.1, 20)
     low, high = low or b_s / 1.3, high or b_s * 1.3

@@ -1,16 +1,16 @@
-"""A batch that grows by a constant factor every so many epochs, while the step size falls less.
+"""AdaBatch: multiply the batch size by a constant factor every few epochs.
 
-    k     = growths so far = floor(epoch / every_epochs), at most as many as it takes to batch_max
+    k     = increases so far = floor(epoch / every_epochs), capped when batch_max is reached
     batch = min(batch_global * factor^k, batch_max)
-    lr    = (what [lr] says) * lr_factor^k
+    lr    = (the learning rate from [lr]) * lr_factor^k
 
-A fixed batch whose step size falls by lr_factor / factor at the same epochs has the same ratio of
-step size to batch. That holds with [lr] kind = "none"; a rule that scales the step size with the
-batch multiplies it by its own factor besides, and goes with lr_factor = 1.
+A fixed batch size whose learning rate decays by lr_factor / factor at the same epochs has the same
+ratio of learning rate to batch size. That holds with [lr] kind = "none". A scaling rule in [lr]
+applies its own factor in addition, and should be used with lr_factor = 1.
 
 Source: Devarakonda, Naumov, Garland 2017, "AdaBatch", arXiv 1712.02029, section 3: doubling every
-20 epochs with a decay of 0.75 in place of 0.375. Difference: growth stops at `batch_max`, and then
-so does this decay; the schedule of [lr] goes on.
+20 epochs with a decay of 0.75 in place of 0.375. Difference: growth stops at `batch_max`, and this
+decay stops with it; the [lr] schedule continues.
 """
 
 from __future__ import annotations
@@ -26,38 +26,39 @@ if TYPE_CHECKING:
 
 
 class AdaBatchPolicy:
-    """Runs the schedule; remembers which growth it has told.
+    """Batch size policy that grows the batch by a constant factor every few epochs (AdaBatch).
 
     Args:
-        table: Its configuration.
+        config: The [batch] configuration section.
     """
 
-    def __init__(self, table: AdaBatch) -> None:
-        self._table = table
-        room = math.log(table.batch_max / table.batch_global) / math.log(table.factor)
-        self._most = max(0, math.ceil(room - 1e-9))
+    def __init__(self, config: AdaBatch) -> None:
+        self._table = config
+        growths_to_max = math.log(config.batch_max / config.batch_global) / math.log(config.factor)
+        self._most = max(0, math.ceil(growths_to_max - 1e-9))
         self.growths = 0
-        """So far."""
+        """Number of batch size increases so far."""
 
     def decide(self, seen: Seen) -> Decision:
-        """What the next step takes. Local."""
-        table = self._table
-        period = table.every_epochs * seen.samples_per_epoch
+        """Return the scheduled batch size and learning rate factor for the next step. Local."""
+        config = self._table
+        period = config.every_epochs * seen.samples_per_epoch
         growths = min(int(seen.samples / period + 1e-9), self._most)
-        batch, gain = self._batch(growths), table.lr_factor**growths
+        batch, gain = self._batch(growths), config.lr_factor**growths
         if growths == self.growths:
             return Decision(batch, gain)
-        before, self.growths = self._batch(self.growths), growths
-        why = f"{before} -> {batch}: growth {growths}, every {table.every_epochs:g} epochs"
-        return Decision(batch, gain, why, {"action": "grow", "growths": growths})
+        previous, self.growths = self._batch(self.growths), growths
+        reason = f"{previous} -> {batch}: growth {growths}, every {config.every_epochs:g} epochs"
+        return Decision(batch, gain, reason, {"action": "grow", "growths": growths})
 
     def state(self) -> State:
-        """The growths so far. Local."""
+        """Return the number of batch size increases so far, for the checkpoint. Local."""
         return State(counters={"growths": self.growths})
 
     def load_state(self, state: State) -> None:
-        """Go on from there. Local."""
+        """Restore the number of batch size increases from a checkpoint. Local."""
         self.growths = int(state.counters.get("growths") or 0)
 
     def _batch(self, growths: int) -> int:
+        """Return the batch size after the given number of increases, clamped to the bounds."""
         return self._table.within(self._table.batch_global * self._table.factor**growths)

@@ -1,21 +1,21 @@
-"""Where a run ends that has node-hours to spend, and how its step size falls until then.
+"""Learning rate decay for a run with a budget of node-hours, and the step at which the run ends.
 
-    left  = budget - used - reserve, in node-seconds of all jobs of the run
-    stay:   until left <= decay_fraction * budget
-    fall:   in a straight line over the samples that `left` pays for at the measured speed, from
-            where the step size is now to final_fraction; the run ends there
-    again:  the line is aimed anew, from where it has come to, each time a tenth of `left` or of its
-            samples has passed, and when another job goes on
+    left  = budget - used - reserve, in node-seconds over all jobs of the run
+    constant:  until left <= decay_fraction * budget
+    decay:     linearly from the current factor to final_fraction, over the samples that `left`
+               pays for at the measured speed; the run ends there
+    replan:    start a new segment from the current factor whenever a tenth of `left` or of its
+               samples has passed, and when another job resumes the run
 
-So the first lines forget a wrong speed, the last one is a step long, and a run of a million steps
-takes about a hundred decisions. No line depends on how often a job was stopped, what it lost, or on
-how many nodes it went on: all of that is in `used`.
+Replanning corrects a wrong speed estimate. The last segment is one step long, and a run of a
+million steps has about a hundred segments. They do not depend on how often a job was stopped, how
+much work it lost or on how many nodes it resumed: `used` accounts for all of that.
 
-The reserve, `KEPT` of the budget and the time of an evaluation, is for the last save and the last
-evaluation. A run that was killed near its end, with nothing left, takes up to `LEAST` of the budget
-more to bring its step size down.
+The reserve, `KEPT` of the budget plus the time of one evaluation, pays for the final checkpoint and
+evaluation. A run that was killed near its end with nothing left may overspend by up to `LEAST` of
+the budget to finish the decay.
 
-Needs no torch. All numbers are equal on all ranks, and so are the decisions.
+This module does not import torch. Its inputs are identical on all ranks, so its decisions are too.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ from dataclasses import asdict, dataclass
 from hpctrain.state import Counter
 
 KEPT = 0.005
-"""Part of the budget that is kept for the last save."""
+"""Fraction of the budget that is reserved for the final checkpoint."""
 LEAST = 0.01
-"""Part of the budget that a whole fall takes at least; one that is half done takes half of it."""
+"""Minimum fraction of the budget spent on a full learning rate decay; half a decay gets half."""
 _PART = 0.1
-"""After this part of what is left the line is aimed anew."""
+"""Fraction of the remaining budget after which the decay is replanned."""
 
 
 @dataclass(frozen=True)
 class Course:
-    """A line that the step size follows."""
+    """One linear segment of the learning rate decay. The field names are checkpoint keys."""
 
     samples: int = 0
-    """Where it begins, on the sample clock."""
+    """Number of samples processed when the segment starts."""
     height: float = 1.0
-    """What the step size is multiplied by there."""
+    """Learning rate factor at the start of the segment."""
     end: int | None = None
-    """Samples at which it is down and the run ends; None: it stays where it is."""
+    """Sample count at which the decay completes and the run ends; None for a constant factor."""
 
     def at(self, samples: int, final: float) -> float:
-        """What the step size is multiplied by at `samples`, on the way to `final`. Local, pure."""
+        """Return the learning rate factor at `samples`, decaying towards `final`. Local, pure."""
         if self.end is None:
             return self.height
         left = min(max((self.end - samples) / (self.end - self.samples), 0.0), 1.0)
@@ -54,11 +54,12 @@ class Course:
 
 
 class Spending:
-    """Decides on the lines of one run. Every method is local.
+    """Plans the learning rate decay so that it ends when the node-hour budget is spent. Local.
 
     Args:
-        budget_s: Node-seconds.
-        decay_fraction, final_fraction: As in [lr].
+        budget_s: The budget in node-seconds.
+        decay_fraction: Final fraction of the budget during which the learning rate decays.
+        final_fraction: Learning rate factor at the end of the run.
     """
 
     def __init__(self, budget_s: float, decay_fraction: float, final_fraction: float) -> None:
@@ -66,23 +67,29 @@ class Spending:
         self.course = Course()
         self._decay_s = decay_fraction * budget_s
         self._sample_s = 0.0
-        """Node-seconds of a sample, as they were measured last; 0: never."""
+        """Latest measured cost of one sample in node-seconds; 0 before the first measurement."""
         self._evaluation_s = 0.0
-        """Node-seconds of the last evaluation."""
+        """Cost of the last evaluation in node-seconds."""
         self._evaluated: int | None = None
-        """Where one began whose time is not known yet."""
+        """Sample count at which an evaluation started whose cost is not known yet."""
         self._mark: tuple[float, int] | None = None
-        """Used, and samples, since when the speed is measured; None: before the first look."""
+        """(node-seconds used, samples) at the start of the current speed measurement; None before
+        the first update.
+        """
         self._used_s = 0.0
 
     def counters(self) -> dict[str, Counter]:
-        """What a checkpoint keeps. Its names begin with "budget."."""
-        kept = {"whole_s": self.budget_s, "sample_s": self._sample_s}
-        kept |= {"evaluation_s": self._evaluation_s, **asdict(self.course)}
-        return {f"budget.{name}": value for name, value in kept.items()}
+        """Return the schedule's state for the checkpoint, under keys starting with "budget."."""
+        values = {"whole_s": self.budget_s, "sample_s": self._sample_s}
+        values |= {"evaluation_s": self._evaluation_s, **asdict(self.course)}
+        return {f"budget.{name}": value for name, value in values.items()}
 
     def load(self, counters: Mapping[str, Counter]) -> bool:
-        """Take that back; nothing where there is none. Whether the end is as far away as it was."""
+        """Restore the schedule from checkpoint counters, if they contain one.
+
+        Returns:
+            True if they do and the budget has not been increased since, so the planned end holds.
+        """
         if "budget.whole_s" not in counters:
             return False
 
@@ -95,49 +102,53 @@ class Spending:
         return number("whole_s") >= self.budget_s
 
     def evaluates(self, samples: int) -> None:
-        """An evaluation comes. The speed of steps is measured without it."""
+        """Record that an evaluation starts, so that its time is excluded from the step speed."""
         self._evaluated = samples
 
     def look(self, samples: int, batch: int, used_s: float) -> Course | None:
-        """Before a step. The line from here on, where it is another one; None: it stays.
+        """Update the speed estimate before a step, and replan the learning rate decay if due.
 
         Args:
-            samples: Of the steps before, over all ranks.
-            batch: Samples of the next one.
+            samples: Samples processed so far, over all ranks.
+            batch: Global batch size of the next step.
             used_s: Node-seconds that all jobs of the run have used.
+
+        Returns:
+            The new segment, or None if the current one still applies.
         """
         starts = self._mark is None
         if not starts and used_s == self._used_s:
-            return None  # nothing new was heard
+            return None  # no new usage figure since the last call
         mark_s, mark = self._mark or (used_s, samples)
         if self._evaluated is not None and samples > self._evaluated:
             self._evaluation_s, self._evaluated = used_s - self._used_s, None
             mark_s += self._evaluation_s
         self._used_s = used_s
         left_s = self.budget_s * (1.0 - KEPT) - self._evaluation_s - used_s
-        end, falls = self.course.end, self.course.end is not None
-        passed = used_s - mark_s >= _PART * left_s
-        passed |= end is not None and samples - mark >= _PART * (end - mark)
-        if samples > mark and (passed or not self._sample_s):
+        end, decaying = self.course.end, self.course.end is not None
+        replan = used_s - mark_s >= _PART * left_s
+        replan |= end is not None and samples - mark >= _PART * (end - mark)
+        if samples > mark and (replan or not self._sample_s):
             measured_s = max(used_s - mark_s, 0.0) / (samples - mark)
-            # A file system that stood still must not end a run that has steps to go.
+            # At most double the estimate, so that a file system stall does not end the run early.
             self._sample_s = min(measured_s, 2.0 * self._sample_s or math.inf)
-        self._mark = (used_s, samples) if passed else (mark_s, mark)
+        self._mark = (used_s, samples) if replan else (mark_s, mark)
         if left_s > self._decay_s:
-            if starts and falls:  # with a larger budget
+            if starts and decaying:  # resumed with a larger budget
                 self.course = Course(samples)
                 return self.course
             return None
-        if not self._sample_s or (falls and not (passed or starts)):
+        if not self._sample_s or (decaying and not (replan or starts)):
             return None
         self.course = self._down(samples, batch, left_s, starts=starts)
         return self.course
 
     def _down(self, samples: int, batch: int, left_s: float, *, starts: bool) -> Course:
+        """Return the segment that completes the decay within the remaining `left_s` seconds."""
         height = self.course.at(samples, self.final)
-        if starts:  # maybe with a larger budget
+        if starts:  # the run may have resumed with a larger budget
             height = max(height, min(left_s / self._decay_s, 1.0))
         left_s = max(left_s, LEAST * self.budget_s * (height - self.final))
-        # The last step is the one that ends nearest to it.
-        more = max(left_s / self._sample_s - batch / 2, 1.0)
-        return Course(samples, height, samples + round(more))
+        # Subtract half a batch, so that the run stops at the step that ends closest to the target.
+        remaining = max(left_s / self._sample_s - batch / 2, 1.0)
+        return Course(samples, height, samples + round(remaining))

@@ -1,6 +1,7 @@
-"""What a table [batch] may say: a class per `kind`, whose fields are its keys.
+"""Configuration classes of the `[batch]` section: one class per `kind`, one field per key.
 
-A table loads no torch. It imports what it builds when it builds it; what that does is told there.
+This module does not import torch. Each class imports its policy in `build`, and the policy's module
+describes the algorithm.
 """
 
 from __future__ import annotations
@@ -18,50 +19,57 @@ if TYPE_CHECKING:
     from hpctrain.batch.policy import BatchPolicy
 
 Need = Literal["noise", "times", "epoch", "oracle"]
-"""What a policy decides by: `Seen.noise` (and `Seen.latest`), `Seen.times`, or
-`Seen.epoch_diversity` by DiveBatch's estimator or exactly."""
+"""A measurement that a batch size policy can require: `Seen.noise` (and `Seen.latest`),
+`Seen.times`, or `Seen.epoch_diversity`, by DiveBatch's estimator ("epoch") or exactly ("oracle").
+"""
 
 
 class BatchTable(Method):
-    """Keys of every table [batch]."""
+    """Base class of the `[batch]` configuration sections, with the keys of all policies."""
 
     batch_global: int = Field(default=128, ge=1)
-    """Samples per step, over all ranks, at the start; the last step of an epoch takes what is
-    left."""
+    """Initial global batch size: samples per step over all ranks. The last step of an epoch takes
+    the remaining samples.
+    """
     micro_batch: int | None = Field(default=None, ge=1)
-    """Most samples per forward pass on a rank; larger shares are taken in several passes, with the
-    same sum of gradients. Bounds memory; where batch normalisation cannot take a single sample, 2
-    and 1 are a pass of 3. Without it a rank's whole share goes in one pass, or, where the batch
-    changes, the share of the start batch."""
+    """Maximum number of samples per forward pass on a rank, to bound memory. A larger local batch
+    uses gradient accumulation, which gives the same gradient. If batch normalization cannot handle
+    a single sample, micro-batches of 2 and 1 are merged into one of 3. By default a rank's local
+    batch is one micro-batch; with an adaptive policy the limit is the initial local batch size.
+    """
     measure: Literal["auto", "on", "off"] = "auto"
-    """Whether gradient noise is measured. "auto": where it costs neither a message nor a pass, and
-    where the policy decides by it; at fewer steps where it takes over 1 % of the time. "on":
-    always, and never less often to save time, so that decisions by noise alone are the same in
-    every run."""
+    """Controls measuring the gradient noise. "auto": measure if it costs no extra message or pass,
+    or if the policy needs it; measure less often if that takes over 1 % of the time. "on": always
+    measure and never skip steps to save time, so that decisions based only on noise are the same in
+    every run.
+    """
     check_every: int = Field(default=10, ge=1)
-    """Steps between two looks at what was measured."""
+    """Number of steps between two batch size decisions that use measurements."""
 
     adaptive: ClassVar[bool] = False
-    """Whether the batch changes during a run."""
+    """True if the policy changes the batch size during a run."""
     replays: ClassVar[bool] = False
-    """Whether `Decision.gain` is the whole factor of a recorded run, beside which no other gain
-    applies."""
+    """True if `Decision.gain` is a recorded run's complete learning rate factor, so that no other
+    gain is applied.
+    """
 
     @property
     def needs(self) -> frozenset[Need]:
-        """What `decide` has to see. Local."""
+        """The measurements (noise, step times, diversity) that the policy requires. Local."""
         return frozenset()
 
     def measures(self, epoch: int, batch: int) -> bool:
-        """Whether `decide` asks for the diversity of that epoch, counted from 0. Local.
+        """Return True if the policy needs the gradient diversity of the given epoch. Local.
 
-        `batch`: what its steps take.
+        Args:
+            epoch: Index of the epoch, from 0.
+            batch: Global batch size during that epoch.
         """
         return not self.needs.isdisjoint({"epoch", "oracle"})
 
     @property
     def largest(self) -> int:
-        """No step takes more samples than these. Local."""
+        """Upper bound on the global batch size of any step. Local."""
         return self.batch_global
 
     @model_validator(mode="after")
@@ -84,26 +92,27 @@ class BatchTable(Method):
         return self
 
     def starting_with(self, batch_global: int) -> BatchTable:
-        """This table with another start batch, for a trial that may go beyond its bounds. Local."""
+        """Return a copy with another initial batch size, unvalidated, for a trial run. Local."""
         return self.model_copy(update={"batch_global": batch_global})
 
     def micro_for(self, ranks: int) -> int | None:
-        """Most samples per forward pass at so many ranks; None: no bound. Local."""
+        """Return the micro-batch size limit for this many ranks, or None if unlimited. Local."""
         if self.micro_batch is None and self.adaptive:
             return -(-self.batch_global // ranks)
         return self.micro_batch
 
     def require_fit(self, train: Train, lr: LrConfig, *, exact: bool, own_pace: bool) -> None:
-        """Check the other tables against this one. Local.
+        """Check that this batch size policy is compatible with the rest of the config. Local.
 
         Args:
-            train: The table [train].
-            lr: The table [lr].
-            exact: Whether the exchange leaves the mean gradient of all ranks on every rank.
-            own_pace: Whether a [[sync]] rule lets ranks make unequal numbers of steps.
+            train: The [train] section.
+            lr: The [lr] section.
+            exact: True if the gradient exchange leaves the exact global mean gradient on every
+                rank.
+            own_pace: True if a [[sync]] rule lets ranks take different numbers of steps.
 
         Raises:
-            ValueError: with what is allowed.
+            ValueError: the sections are incompatible; the message says what is allowed.
         """
         kind = getattr(self, "kind", "")
         if self.needs & {"epoch", "oracle"} and not exact:
@@ -115,7 +124,7 @@ class BatchTable(Method):
         if self.adaptive and own_pace:
             raise ValueError(
                 f'batch.kind = "{kind}" changes the batch of all ranks at one step, and a [[sync]] '
-                "rule lets them go at their own pace: set its unit to steps and asynchronous to "
+                "rule lets them run asynchronously: set its unit to steps and asynchronous to "
                 'false, or batch.kind = "fixed"'
             )
         whole_run = lr.schedule not in ("constant", "step")
@@ -127,40 +136,40 @@ class BatchTable(Method):
             )
         if lr.kind == "adascale" and self.measure == "off" and not self.replays:
             raise ValueError(
-                'lr.kind = "adascale" goes by the measured noise, and batch.measure = "off"; drop '
+                'lr.kind = "adascale" needs the measured noise, and batch.measure = "off"; drop '
                 "measure"
             )
 
     def require_ranks(self, ranks: int) -> None:
-        """Check the bounds against the number of ranks. Local.
+        """Check the batch size bounds against the number of ranks. Local.
 
         Raises:
-            ConfigError: they leave a rank without its share.
+            ConfigError: some rank would get too few samples.
         """
 
     @abstractmethod
     def build(self) -> BatchPolicy:
-        """The running policy. Local."""
+        """Create the batch size policy that this section configures. Local."""
 
 
 class AdaptiveTable(BatchTable):
-    """Keys of every table [batch] whose policy chooses the batch within bounds."""
+    """Base class of `[batch]` sections whose policy adapts the batch size within bounds."""
 
     batch_min: int | None = Field(default=None, ge=1)
-    """The smallest batch_global; by default the start batch."""
+    """Minimum global batch size; by default the initial batch size."""
     batch_max: int = Field(ge=1)
-    """The largest batch_global; holds always."""
+    """Maximum global batch size, which no policy exceeds."""
 
     adaptive: ClassVar[bool] = True
 
     @property
     def smallest(self) -> int:
-        """No full step takes fewer samples than these. Local."""
+        """Lower bound on the global batch size of any full step. Local."""
         return self.batch_min if self.batch_min is not None else self.batch_global
 
     @property
     def largest(self) -> int:
-        """No step takes more samples than these. Local."""
+        """Upper bound on the global batch size of any step: `batch_max`. Local."""
         return self.batch_max
 
     @model_validator(mode="after")
@@ -168,21 +177,21 @@ class AdaptiveTable(BatchTable):
         if self.batch_max < self.batch_global:
             raise ValueError(
                 f"batch_max = {self.batch_max} is below the start, batch_global = "
-                f"{self.batch_global}; raise the one or lower the other"
+                f"{self.batch_global}; raise batch_max or lower batch_global"
             )
         if self.smallest > self.batch_global:
             raise ValueError(
                 f"batch_min = {self.batch_min} is above the start, batch_global = "
-                f"{self.batch_global}; lower the one or raise the other"
+                f"{self.batch_global}; lower batch_min or raise batch_global"
             )
         return self
 
     def within(self, batch: float) -> int:
-        """The nearest whole batch within the bounds. Local."""
+        """Clamp a batch size to the configured bounds and round it down to an integer. Local."""
         return int(min(max(batch, self.smallest), self.batch_max))
 
     def require_ranks(self, ranks: int) -> None:
-        """Check the bounds against the number of ranks. Local.
+        """Check the batch size bounds against the number of ranks. Local.
 
         Raises:
             ConfigError: batch_min is below one sample per rank, or batch_max below one micro-batch
@@ -204,179 +213,189 @@ class AdaptiveTable(BatchTable):
 
 
 class Fixed(BatchTable):
-    """[batch] kind = "fixed": every step takes `batch_global` samples over all ranks."""
+    """Configuration of a constant global batch size: [batch] kind = "fixed"."""
 
     kind: Literal["fixed"] = "fixed"
-    """The policy."""
+    """Use `batch_global` samples at every step."""
 
     def build(self) -> BatchPolicy:
-        """The running policy. Local."""
+        """Create the policy that keeps the batch size constant. Local."""
         from hpctrain.batch.fixed_size import FixedPolicy
 
         return FixedPolicy(self.batch_global)
 
 
 class AdaBatch(AdaptiveTable):
-    """[batch] kind = "adabatch": a growing batch, by the epoch."""
+    """Configuration of AdaBatch, which grows the batch on a schedule: [batch] kind = "adabatch"."""
 
     kind: Literal["adabatch"] = "adabatch"
-    """The policy."""
+    """Multiply the batch size by a constant factor every few epochs (AdaBatch)."""
     factor: float = Field(default=2.0, gt=1.0)
-    """The batch grows by it."""
+    """Factor by which the batch size grows at each increase."""
     every_epochs: float = Field(default=20.0, gt=0.0)
-    """Epochs from one growth to the next."""
+    """Number of epochs between two batch size increases."""
     lr_factor: float = Field(default=0.75, gt=0.0, le=1.0)
-    """The step size is multiplied by it at every growth, beside the rule of [lr]."""
+    """Factor applied to the learning rate at each increase, in addition to the [lr] scaling rule.
+    """
 
     def build(self) -> BatchPolicy:
-        """The running policy. Local."""
+        """Create the AdaBatch batch size policy. Local."""
         from hpctrain.batch.adabatch import AdaBatchPolicy
 
         return AdaBatchPolicy(self)
 
 
 class DiveBatch(AdaptiveTable):
-    """[batch] kind = "divebatch": grows with the gradient diversity of whole epochs."""
+    """Configuration of DiveBatch, driven by gradient diversity: [batch] kind = "divebatch"."""
 
     kind: Literal["divebatch"] = "divebatch"
-    """The policy."""
+    """Grow the batch size in proportion to the gradient diversity of an epoch (DiveBatch)."""
     delta: float = Field(default=0.1, gt=0.0)
-    """The batch is this fraction of n * Delta."""
+    """Target batch size as a fraction of n * Delta, the dataset size times the gradient diversity.
+    """
     resize_every: int = Field(default=20, ge=1)
-    """Epochs from one change to the next; the last of them is measured."""
+    """Number of epochs between two batch size changes; diversity is measured in the last of them.
+    """
     estimator: Literal["epoch", "oracle"] = "epoch"
-    """Diversity along the epoch (biased), or of the whole training set at its end (exact)."""
+    """Measure the diversity during the epoch (biased), or over the full training set at its end
+    (exact).
+    """
     rescale_lr: bool = False
-    """Scale the step size in proportion to the batch, with [lr] kind = "none"."""
+    """Scale the learning rate in proportion to the batch size; requires [lr] kind = "none"."""
 
     @property
     def needs(self) -> frozenset[Need]:
-        """The diversity of epochs, one way or the other. Local."""
+        """The required measurement: epoch gradient diversity, by the chosen estimator. Local."""
         return frozenset({self.estimator})
 
     def measures(self, epoch: int, batch: int) -> bool:
-        """Each `resize_every`-th, as long as the batch can grow. Local."""
+        """Return True for every `resize_every`-th epoch while the batch can still grow. Local."""
         return (epoch + 1) % self.resize_every == 0 and batch < self.batch_max
 
     def require_fit(self, train: Train, lr: LrConfig, *, exact: bool, own_pace: bool) -> None:
-        """As any policy; its own scaling of the step size goes with no other. Local."""
+        """Run the common checks, and reject `rescale_lr` with an [lr] scaling rule. Local."""
         super().require_fit(train, lr, exact=exact, own_pace=own_pace)
         if self.rescale_lr and lr.kind != "none":
             raise ValueError(
-                f'batch.rescale_lr and lr.kind = "{lr.kind}" both scale the step size with the '
-                'batch; set lr.kind = "none" or drop rescale_lr'
+                f'batch.rescale_lr and lr.kind = "{lr.kind}" both scale the learning rate with '
+                'the batch; set lr.kind = "none" or drop rescale_lr'
             )
 
     def build(self) -> BatchPolicy:
-        """The running policy. Local."""
+        """Create the DiveBatch batch size policy. Local."""
         from hpctrain.batch.divebatch import DiveBatchPolicy
 
         return DiveBatchPolicy(self)
 
 
 class NormTest(AdaptiveTable):
-    """[batch] kind = "normtest": noise below a fraction of the gradient."""
+    """Configuration of batch size adaptation by the norm test: [batch] kind = "normtest"."""
 
     kind: Literal["normtest"] = "normtest"
-    """The policy."""
+    """Grow the batch size until the gradient noise is below a fraction of the gradient norm."""
     eta: float = Field(default=0.5, gt=0.0, lt=1.0)
-    """The noise of a step's gradient is at most this fraction of its length."""
+    """Maximum ratio of the noise in a step's gradient to that gradient's norm."""
     variant: Literal["average", "ddp"] = "average"
-    """By running averages, or by the last step's gradients of ranks and micro-batches."""
+    """Use running averages, or only the last step's per-rank and per-micro-batch gradients."""
     may_shrink: bool = False
-    """Follow the test downwards too."""
+    """Also reduce the batch size when the test allows a smaller one."""
 
     @property
     def needs(self) -> frozenset[Need]:
-        """Noise. Local."""
+        """The required measurement: the gradient noise. Local."""
         return frozenset({"noise"})
 
     def build(self) -> BatchPolicy:
-        """The running policy. Local."""
+        """Create the norm test batch size policy. Local."""
         from hpctrain.batch.normtest import NormTestPolicy
 
         return NormTestPolicy(self)
 
 
 class Cosine(AdaptiveTable):
-    """[batch] kind = "cosine": two halves of a batch agree by a given cosine."""
+    """Configuration of batch size adaptation by gradient similarity: [batch] kind = "cosine"."""
 
     kind: Literal["cosine"] = "cosine"
-    """The policy."""
+    """Hold the cosine similarity of two half-batch gradients at a target (SimiGrad)."""
     target: float = Field(default=0.75, gt=0.0, lt=1.0)
-    """The cosine to hold."""
+    """Target cosine similarity between the gradients of the two halves of a batch."""
     grow: float = Field(default=1.1, gt=1.0)
-    """Factor of the batch at a look below it."""
+    """Factor applied to the batch size when the cosine is below the target."""
     shrink: float = Field(default=0.9, gt=0.0, lt=1.0)
-    """Factor at a look at or above it."""
+    """Factor applied to the batch size when the cosine is at or above the target."""
 
     @property
     def needs(self) -> frozenset[Need]:
-        """Noise. Local."""
+        """The required measurement: the gradient noise. Local."""
         return frozenset({"noise"})
 
     def build(self) -> BatchPolicy:
-        """The running policy. Local."""
+        """Create the gradient cosine batch size policy. Local."""
         from hpctrain.batch.gradient_cosine import CosinePolicy
 
         return CosinePolicy(self)
 
 
 class Goodput(AdaptiveTable):
-    """[batch] kind = "goodput": most progress per second."""
+    """Configuration of the goodput-maximizing batch size policy: [batch] kind = "goodput"."""
 
     kind: Literal["goodput"] = "goodput"
-    """The policy."""
+    """Choose the batch size with the most training progress per second (goodput)."""
     check_every: int = Field(default=5, ge=1)
-    """Steps between two looks."""
+    """Number of steps between two batch size decisions."""
     efficiency_floor: float = Field(default=0.1, gt=0.0, lt=1.0)
-    """The batch stays where a sample brings at least this fraction of what it brings at batch 1.
-    0.5 is the critical batch, at which twice the fewest samples are needed."""
+    """Minimum statistical efficiency: progress per sample relative to batch size 1. 0.5 is the
+    critical batch size, at which training needs twice the minimum number of samples.
+    """
     min_gain: float = Field(default=0.05, ge=0.0)
-    """Change only for a larger relative gain in goodput."""
+    """Relative gain in goodput that a change of the batch size must exceed."""
     cool_down_steps: int = Field(default=5, ge=0)
-    """Steps without another look after a change."""
+    """Number of steps after a change during which the batch size is not changed again."""
     noise_scale_factor: float = Field(default=1.0, gt=0.0)
-    """The critical batch is so many times the measured one, as `hpctrain calibrate` finds."""
+    """Ratio of the critical batch size to the measured noise scale, as `hpctrain calibrate` finds
+    it.
+    """
 
     @property
     def needs(self) -> frozenset[Need]:
-        """Noise and times. Local."""
+        """The required measurements: the gradient noise and the step times. Local."""
         return frozenset({"noise", "times"})
 
     def build(self) -> BatchPolicy:
-        """The running policy. Local."""
+        """Create the goodput batch size policy. Local."""
         from hpctrain.batch.goodput import GoodputPolicy
 
         return GoodputPolicy(self)
 
 
 class Replay(BatchTable):
-    """[batch] kind = "replay": the batches of a recorded run."""
+    """Configuration for replaying the batch sizes of a recorded run: [batch] kind = "replay"."""
 
     kind: Literal["replay"] = "replay"
-    """The policy."""
+    """Repeat the batch sizes and learning rate factors of a recorded run."""
     plan: str
-    """A batch_plan.jsonl, or the folder of the run that wrote one. `batch_global` is its start."""
+    """Path of a batch_plan.jsonl, or of the run directory that contains one. `batch_global` must
+    equal its first batch size.
+    """
 
     adaptive: ClassVar[bool] = True
     replays: ClassVar[bool] = True
 
     @property
     def largest(self) -> int:
-        """What the plan asks for is its own affair; no bound on micro_batch. Local."""
+        """Nominal batch size bound; the plan may exceed it, so any `micro_batch` passes. Local."""
         return max(self.batch_global, self.micro_batch or 0)
 
     def starting_with(self, batch_global: int) -> BatchTable:
-        """A fixed batch: the plan has a start of its own. Local."""
+        """Return a fixed-batch configuration, since a plan dictates its own first size. Local."""
         keys = {"batch_global": batch_global, "micro_batch": self.micro_batch}
         return Fixed().model_copy(update={**keys, "measure": self.measure})
 
     def build(self) -> BatchPolicy:
-        """The running policy. Local; reads the plan.
+        """Read the batch plan and create the policy that replays it. Local.
 
         Raises:
-            ConfigError: as `follow`.
+            ConfigError: the plan cannot be read, or starts with another batch size.
         """
         from hpctrain.batch.replay_policy import follow
 
@@ -384,32 +403,34 @@ class Replay(BatchTable):
 
 
 class CustomBatch(AdaptiveTable):
-    """[batch] kind = "package.module:function": the function makes the policy.
+    """Configuration of a user-defined batch size policy: [batch] kind = "package.module:function".
 
-    It is called as `function(table, **args)` on every rank, `table` being this one, and returns a
-    `BatchPolicy` (hpctrain/batch/policy.py). What the policy sees is equal on all ranks; what it
-    says has to be, too. `batch_min` and `batch_max` hold whatever it says.
+    The function is called as `function(table, **args)` on every rank, where `table` is this
+    section, and returns a `BatchPolicy` (hpctrain/batch/policy.py). The policy's inputs are
+    identical on all ranks, and its decisions must be too. They are clamped to `batch_min` and
+    `batch_max`.
     """
 
     kind: Annotated[str, Field(pattern=PATTERN)]
-    """Where the function is: a module that Python can import, a colon, the function's name."""
+    """The factory function: an importable module, a colon, and the function's name."""
     args: dict[str, Any] = {}
     """Keyword arguments for the function."""
     goes_by: list[Need] = ["noise", "times"]
-    """What is measured for the policy: "noise", "times", and the gradient diversity of whole epochs
-    by DiveBatch's estimator ("epoch") or exactly ("oracle"). With [], it is asked before every
-    step, else at every `check_every`-th one and at the end of epochs."""
+    """Measurements that the policy receives: "noise", "times", and the gradient diversity of whole
+    epochs by DiveBatch's estimator ("epoch") or exactly ("oracle"). With [] the policy is called
+    before every step, otherwise every `check_every` steps and at the end of each epoch.
+    """
 
     @property
     def needs(self) -> frozenset[Need]:
-        """`goes_by`. Local."""
+        """The required measurements, as listed in `goes_by`. Local."""
         return frozenset(self.goes_by)
 
     def build(self) -> BatchPolicy:
-        """What the user's function returns, held within the bounds. Local.
+        """Call the user's factory function, and clamp its policy to the batch size bounds. Local.
 
         Raises:
-            ConfigError: as `make_policy`.
+            ConfigError: the function cannot be loaded or called, or does not return a policy.
         """
         from hpctrain.batch.custom_policy import make_policy
 
@@ -420,4 +441,4 @@ BatchConfig = Annotated[
     Fixed | AdaBatch | DiveBatch | NormTest | Cosine | Goodput | Replay | CustomBatch | BatchTable,
     Kinds("batch", default="fixed"),
 ]
-"""The choices of `batch.kind`. A new policy is one more member of this union."""
+"""Type of the `[batch]` configuration section: the union of all policies, selected by `kind`."""

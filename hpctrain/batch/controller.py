@@ -1,9 +1,10 @@
-"""Asks the batch policy what the next step takes.
+"""The batch size controller: queries the policy and sets the next step's global batch size.
 
-A policy that needs nothing measured is asked before every step; others every `batch.check_every`
-steps and at the end of an epoch. All ranks see the same numbers, to the last bit, and so decide
-alike. What it decided holds until it is asked again, the step size's factor too: both stand in
-batch_plan.jsonl and can be replayed.
+This is where the batch size changes during a run (`BatchController.next_batch`). A policy that
+needs no measurements is queried before every step; the others every `batch.check_every` steps and
+at the end of each epoch. The policy's inputs are bitwise identical on all ranks, so all ranks
+decide alike. The batch size and the learning rate factor hold until the next query. Both are
+written to batch_plan.jsonl, from which they can be replayed.
 """
 
 from __future__ import annotations
@@ -31,37 +32,38 @@ from hpctrain.state import Placed, State
 from hpctrain.transport.control_message import Sums
 
 _ALIKE = 0.1
-"""Where ranks hear of several steps at once, a short last batch of an epoch lowers their mean: up
-to such a share it counts as the batch that was decided."""
+"""Relative difference up to which the mean batch size of the timed steps counts as the decided one.
+When several steps are reduced at once, an epoch's short last batch lowers their mean.
+"""
 
 
 @dataclass(frozen=True)
 class Next:
-    """What the next step takes."""
+    """The batch size decision for the next step, and whether to log or announce it."""
 
     decision: Decision
     considered: bool = False
-    """Whether the policy weighed something, or changed something: it is written down."""
+    """True if the policy considered or made a change, so the decision goes into the batch plan."""
     changes_batch: bool = False
-    """Whether it differs from the batch before; people are told."""
+    """True if the batch size differs from the previous step's, so the user is notified."""
 
 
 class BatchControl:
-    """The batch policy of one run at work.
+    """Feeds measurements to the batch size policy and returns each step's batch size.
 
     Args:
-        config: The table [batch].
-        lr: The table [lr].
-        ranks: How many.
-        replicas: How many.
+        config: The [batch] section.
+        lr: The [lr] section.
+        ranks: Number of ranks.
+        replicas: Number of model replicas.
         flat: The model.
-        measurement: What the policy sees comes from it.
-        whole_set: B_S over the whole training set at the present parameters, for a policy that asks
-            for it at the end of epochs; collective.
+        measurement: The source of gradient noise estimates.
+        exact_diversity: Returns B_S over the full training set at the current parameters, for a
+            policy that needs it at the end of an epoch. Collective.
 
     Raises:
-        ConfigError: so many ranks cannot share such batches, or the policy asks for gradients of
-            single samples, which a model with batch normalisation does not have.
+        ConfigError: the batch size bounds are too small for this many ranks, or the policy needs
+            per-sample gradients, which a model with batch normalization does not have.
     """
 
     def __init__(
@@ -85,7 +87,7 @@ class BatchControl:
         self._settings = crc32(f"{config!r} {lr!r} {replicas}".encode())
         self._held: Decision | None = None
         self._outdated = False
-        """Whether it was made by other settings, before this start."""
+        """True if the restored decision was made under a different configuration."""
         self._times = TimesFit()
         self._told = Sums()
         self._losses: deque[tuple[int, float]] = deque(maxlen=LOSSES)
@@ -94,34 +96,40 @@ class BatchControl:
         if "epoch" in config.needs:
             self._epoch = EpochDiversity(flat.n_params, flat.grads_P.device)
         self._epochs = 0
-        """Whole ones that have passed."""
+        """Number of completed epochs."""
         self._epoch_b_s: float | None = None
 
     def next(self, clock: Clock) -> Next:
-        """Collective where the policy or the step size goes by what is measured, else local."""
+        """Return the batch size and learning rate factor for the next step.
+
+        Queries the policy if a decision is due, and otherwise repeats the last one. Collective if
+        the policy or the learning rate depends on measurements, else local.
+        """
         epochs = clock.samples // clock.samples_per_epoch
         ended, self._epochs = epochs > self._epochs, epochs
         if ended:
             self._close_epoch(epochs - 1)
-        looks = bool(self._config.needs) or self._goes_by_noise
-        waits = looks and not ended and clock.step % self._config.check_every
-        if self._held and waits and not self._outdated:
+        measured = bool(self._config.needs) or self._goes_by_noise
+        not_due = measured and not ended and clock.step % self._config.check_every
+        if self._held and not_due and not self._outdated:
             return Next(self._held)
-        seen = self._seen(clock)
-        if looks and self._replicas == 1:
-            seen = self._as_rank_0(seen)
-        found = self._policy.decide(seen)
-        found = replace(found, gain=found.gain * self._rule_gain(found.batch_global, seen.noise))
-        before, self._held, self._outdated = self._held, found, False
-        resized = before is not None and before.batch_global != found.batch_global
-        found = explained(found, before, seen.splits)
-        return Next(found, considered=bool(found.reason), changes_batch=resized)
+        inputs = self._seen(clock)
+        if measured and self._replicas == 1:
+            inputs = self._as_rank_0(inputs)
+        decision = self._policy.decide(inputs)
+        decision = replace(
+            decision, gain=decision.gain * self._rule_gain(decision.batch_global, inputs.noise)
+        )
+        previous, self._held, self._outdated = self._held, decision, False
+        resized = previous is not None and previous.batch_global != decision.batch_global
+        decision = explained(decision, previous, inputs.splits)
+        return Next(decision, considered=bool(decision.reason), changes_batch=resized)
 
     def take(self, sums: GroupSums | None) -> None:
-        """Local. A step's groups, with the step's mean gradient in the flat gradient.
+        """Add this step's gradient statistics to the epoch's diversity estimate. Local.
 
-        A step without groups counts as noisy as the latest that had some: a single rank has them at
-        every 8th step.
+        The flat gradient must hold the step's mean gradient. A step without per-group sums is
+        assumed to be as noisy as the last one that had them; a single rank has them every 8th step.
         """
         latest = self._measurement.latest
         if self._epoch is None or latest is None or not self._measures(self._epochs):
@@ -132,49 +140,54 @@ class BatchControl:
         self._epoch.add(samples * mean_sq + (samples - 1) * s2, samples, mean_grad_P)
 
     def take_reduced(self, step: int, sums: Sums) -> None:
-        """Local. Take in what all ranks said after `step` steps: losses, and the times of steps."""
-        told, self._told = self._told, sums
-        timed = sums.steps_timed - told.steps_timed
+        """Record the loss and step times that were all-reduced after `step` steps. Local."""
+        previous, self._told = self._told, sums
+        timed = sums.steps_timed - previous.steps_timed
         if "times" not in self._config.needs:
             return
         if sums.samples:
             self._losses.append((step, sums.loss / sums.samples))
         if timed <= 0:
             return
-        samples = (sums.samples_timed - told.samples_timed) * self._ranks / timed
+        samples = (sums.samples_timed - previous.samples_timed) * self._ranks / timed
         if self._held and abs(samples / self._held.batch_global - 1.0) < _ALIKE:
             samples = self._held.batch_global
-        step_s = (sums.step_s - told.step_s - (sums.sync_s - told.sync_s)) / timed
-        # Meetings are rare and dear: a median of some steps would leave them out.
+        step_s = (sums.step_s - previous.step_s - (sums.sync_s - previous.sync_s)) / timed
+        # Synchronization rounds are rare and slow, so a median would miss them: add their mean.
         step_s += sums.sync_s / sums.steps_timed
-        self._times.add(round(samples), step_s, (sums.compute_s - told.compute_s) / timed)
+        self._times.add(round(samples), step_s, (sums.compute_s - previous.compute_s) / timed)
 
     def fix_times(self, times: StepTimes) -> None:
-        """Local. From now on the policy sees these times, whatever steps take.
+        """Give the policy these fixed step times in place of the measured ones. Local.
 
-        For studies on ranks whose own times tell nothing.
+        For studies on simulated ranks, whose measured times are meaningless.
         """
         self._fixed_times = times
 
     def state(self) -> State:
-        """Local, after `Measurement.finish_pending`."""
+        """Return the policy's state, its inputs and the current decision for the checkpoint.
+
+        Call it after `Measurement.finish_pending`. Local.
+        """
         parts = {"policy": self._policy.state(), "times": self._times.state()}
         if self._epoch is not None:
             parts["epoch"] = self._epoch.state()
-        whole = State.nested(parts)
-        whole.tensors["losses"] = Placed(torch.tensor(list(self._losses), dtype=torch.float64))
+        state = State.nested(parts)
+        state.tensors["losses"] = Placed(torch.tensor(list(self._losses), dtype=torch.float64))
         if self._epoch_b_s is not None:
-            whole.tensors["epoch_b_s"] = Placed(
-                torch.tensor([self._epoch_b_s], dtype=torch.float64)
-            )
-        whole.counters |= {"ranks": self._ranks, "epochs": self._epochs}
-        whole.counters |= {"kind": self._config.kind, "settings": self._settings}
+            b_s = torch.tensor([self._epoch_b_s], dtype=torch.float64)
+            state.tensors["epoch_b_s"] = Placed(b_s)
+        state.counters |= {"ranks": self._ranks, "epochs": self._epochs}
+        state.counters |= {"kind": self._config.kind, "settings": self._settings}
         if self._held is not None:
-            whole.counters |= {"batch_global": self._held.batch_global, "gain": self._held.gain}
-        return whole
+            state.counters |= {"batch_global": self._held.batch_global, "gain": self._held.gain}
+        return state
 
     def load_state(self, state: State) -> None:
-        """Local. Times of another number of ranks are forgotten, and a policy of another kind."""
+        """Restore the policy, its inputs and the current decision from a checkpoint. Local.
+
+        Step times of another world size, and the state of another kind of policy, are discarded.
+        """
         counters, tensors = state.counters, state.tensors
         policy, epoch = state.below("policy"), state.below("epoch")
         if policy != State() and counters.get("kind", self._config.kind) == self._config.kind:
@@ -194,10 +207,12 @@ class BatchControl:
 
     @property
     def _goes_by_noise(self) -> bool:
+        """True if the policy or the AdaScale learning rate uses the gradient noise estimate."""
         by_rule = self._lr.kind == "adascale" and not self._config.replays
         return "noise" in self._config.needs or by_rule
 
     def _seen(self, clock: Clock) -> Seen:
+        """Collect the progress and the measurements that the policy decides on."""
         return Seen(
             step=clock.step,
             samples=clock.samples,
@@ -212,27 +227,27 @@ class BatchControl:
             splits=self._measurement.form == "pieces",
         )
 
-    def _as_rank_0(self, seen: Seen) -> Seen:
-        """Collective. The noise as rank 0 sees it.
+    def _as_rank_0(self, inputs: Seen) -> Seen:
+        """Replace the noise statistics by rank 0's, so that all ranks decide alike. Collective.
 
-        The length of the mean gradient is each rank's own work, and its last digits depend on the
-        number of threads. Replicas compare sums over all ranks, in which nothing is a rank's own.
+        Each rank computes the mean gradient's norm itself, and its last digits depend on the number
+        of threads. With several replicas this is not needed, as they use only all-reduced sums.
         """
-        noise, latest = seen.noise, seen.latest
+        noise, latest = inputs.noise, inputs.latest
         return replace(
-            seen,
+            inputs,
             noise=noise and NoiseEstimate(*self._of_rank_0(*astuple(noise))),
             latest=latest and GroupSums(*self._of_rank_0(*astuple(latest))),
         )
 
-    def _of_rank_0(self, *mine: Any) -> list[Any]:
-        """Collective. Its numbers in place of this rank's, of the same types."""
-        numbers = np.array(mine, np.float64)
+    def _of_rank_0(self, *values: Any) -> list[Any]:
+        """Return rank 0's values in place of this rank's, keeping their types. Collective."""
+        numbers = np.array(values, np.float64)
         self._measurement.comm.broadcast(numbers, 0)
-        return [type(own)(number) for own, number in zip(mine, numbers.tolist(), strict=True)]
+        return [type(old)(new) for old, new in zip(values, numbers.tolist(), strict=True)]
 
     def _rule_gain(self, batch_global: int, noise: NoiseEstimate | None) -> float:
-        """What [lr] kind = "adascale" makes of this batch; 1 for other kinds and in a replay."""
+        """Return AdaScale's learning rate factor; 1 for other [lr] kinds and in a replay."""
         if self._lr.kind != "adascale" or self._config.replays:
             return 1.0
         assert self._lr.reference_batch is not None
@@ -245,7 +260,7 @@ class BatchControl:
         return self._config.measures(epoch, batch)
 
     def _close_epoch(self, epoch: int) -> None:
-        """What the epoch that has just ended says of its diversity, where somebody asks for it."""
+        """Compute the finished epoch's gradient diversity, if the policy needs it. Collective."""
         self._epoch_b_s = None
         if not self._measures(epoch):
             return
@@ -257,19 +272,21 @@ class BatchControl:
             (self._epoch_b_s,) = self._of_rank_0(self._whole_set())
 
 
-def explained(found: Decision, before: Decision | None, splits: bool) -> Decision:
-    """The same with a reason wherever something changes: only then is it in the plan. Local, pure.
+def explained(decision: Decision, previous: Decision | None, splits: bool) -> Decision:
+    """Return the decision with a reason filled in if it changes anything. Local, pure.
+
+    Only decisions with a reason are written to the batch plan.
 
     Args:
-        found: What was decided.
-        before: What held before; None at the start of the run.
-        splits: `Seen.splits`, by which the first line tells how to repeat the run.
+        decision: The policy's decision.
+        previous: The decision in force before it; None at the start of the run.
+        splits: `Seen.splits`, which the plan's first line records so that a replay can match it.
     """
-    changes, facts = "", found.facts
-    if before is None:
-        changes, facts = f"{found.batch_global} to start with", facts | {"splits": splits}
-    elif found.batch_global != before.batch_global:
-        changes = f"{before.batch_global} -> {found.batch_global}"
-    elif found.gain != before.gain:
-        changes = f"step size x {found.gain:.3g}"
-    return replace(found, reason=found.reason or changes, facts=facts)
+    changes, facts = "", decision.facts
+    if previous is None:
+        changes, facts = f"{decision.batch_global} to start with", facts | {"splits": splits}
+    elif decision.batch_global != previous.batch_global:
+        changes = f"{previous.batch_global} -> {decision.batch_global}"
+    elif decision.gain != previous.gain:
+        changes = f"learning rate x {decision.gain:.3g}"
+    return replace(decision, reason=decision.reason or changes, facts=facts)

@@ -1,4 +1,4 @@
-"""A user's own batch policy: `kind = "package.module:function"`."""
+"""Load a user-defined batch size policy, configured as `kind = "package.module:function"`."""
 
 from __future__ import annotations
 
@@ -14,44 +14,46 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable, CustomBatch
 
 
-def make_policy(table: CustomBatch) -> BatchPolicy:
-    """What the user's function returns, held within the bounds. Local.
+def make_policy(config: CustomBatch) -> BatchPolicy:
+    """Call the user's factory function, and clamp its policy to the batch size bounds. Local.
 
     Raises:
-        ConfigError: the module or function is missing, the arguments do not fit, or what it
-            returned is not a policy.
+        ConfigError: the module or function is missing, the arguments do not match, or the function
+            does not return a policy.
     """
-    policy = load_function("batch", table.kind, table, **table.args)(table, **table.args)
-    missing = [verb for verb in ("decide", "state", "load_state") if not hasattr(policy, verb)]
+    policy = load_function("batch", config.kind, config, **config.args)(config, **config.args)
+    missing = [
+        method for method in ("decide", "state", "load_state") if not hasattr(policy, method)
+    ]
     if missing:
         raise ConfigError(
-            f'batch.kind = "{table.kind}" returned {type(policy).__name__} without '
+            f'batch.kind = "{config.kind}" returned {type(policy).__name__} without '
             f"{', '.join(missing)}; it must return a hpctrain.batch.BatchPolicy"
         )
-    return Bounded(policy, table)
+    return Bounded(policy, config)
 
 
 class Bounded:
-    """A policy whose batches are held within those of its table.
+    """Wraps a batch size policy and clamps its decisions to `batch_min` and `batch_max`.
 
     Args:
-        policy: Anybody's.
-        table: With the bounds.
+        policy: The policy to wrap.
+        config: The [batch] section with the bounds.
     """
 
-    def __init__(self, policy: BatchPolicy, table: AdaptiveTable) -> None:
+    def __init__(self, policy: BatchPolicy, config: AdaptiveTable) -> None:
         self._policy = policy
-        self._table = table
+        self._table = config
 
     def decide(self, seen: Seen) -> Decision:
-        """The policy's decision, or the nearest batch within the bounds. Local."""
+        """Return the wrapped policy's decision with its batch size clamped to the bounds. Local."""
         decision = self._policy.decide(seen)
         return replace(decision, batch_global=self._table.within(decision.batch_global))
 
     def state(self) -> State:
-        """The policy's. Local."""
+        """Return the wrapped policy's checkpoint state. Local."""
         return self._policy.state()
 
     def load_state(self, state: State) -> None:
-        """The policy's. Local."""
+        """Restore the wrapped policy from a checkpoint. Local."""
         self._policy.load_state(state)

@@ -1,19 +1,19 @@
-"""A batch in proportion to the gradient diversity of an epoch, as DiveBatch was released.
+"""DiveBatch: set the batch size in proportion to the gradient diversity of an epoch.
 
     after every `resize_every` epochs, as long as the batch is below batch_max:
-        wanted = delta * n * Delta                  n * Delta = `Seen.epoch_diversity` of that epoch
-        batch  = floor(min(max(wanted, batch), batch_max))          NaN and infinity: batch_max
-        lr     = (what [lr] says) * batch / batch_global            with rescale_lr
+        target = delta * n * Delta                  n * Delta = `Seen.epoch_diversity` of that epoch
+        batch  = floor(min(max(target, batch), batch_max))          NaN and infinity: batch_max
+        lr     = (the learning rate from [lr]) * batch / batch_global           with rescale_lr
 
-The batch never shrinks. estimator = "epoch" takes n times (the sum over the epoch's samples of
-|g_i|², each at the parameters it was used at) / |the sum of these gradients|²: cheap, and biased,
-because the parameters move during the epoch; it says how far the epoch went rather than how diverse
-the gradients of a point are. estimator = "oracle" takes both sums over the whole training set at
-the end of the epoch: exact, and an epoch's worth of gradients more.
+The batch size never shrinks. estimator = "epoch" uses n times (the sum over the epoch's samples of
+|g_i|², each at the parameters of its step) / |the sum of these gradients|². That is cheap but
+biased: the parameters move during the epoch, so it reflects the distance travelled more than the
+diversity at one point. estimator = "oracle" computes both sums over the full training set at the
+end of the epoch, which is exact and costs one more epoch of gradients.
 
 Source: Chen, Wang, Sundaram 2025, "DiveBatch", arXiv 2509.16173, and its released code, which has
-delta = 0.1 (CIFAR-10), 0.01 (CIFAR-100, Tiny-ImageNet), 20 epochs and 2048 samples. Difference: the
-bounds hold for any number of ranks, and nothing else is rebuilt when the batch changes.
+delta = 0.1 (CIFAR-10), 0.01 (CIFAR-100, Tiny-ImageNet), 20 epochs and 2048 samples. Differences:
+the bounds hold for any number of ranks, and nothing else is rebuilt when the batch size changes.
 """
 
 from __future__ import annotations
@@ -29,44 +29,46 @@ if TYPE_CHECKING:
 
 
 class DiveBatchPolicy:
-    """Runs the rule at the top of this file.
+    """Batch size policy that grows the batch with each measured epoch's gradient diversity.
 
     Args:
-        table: Its configuration.
+        config: The [batch] configuration section.
     """
 
-    def __init__(self, table: DiveBatch) -> None:
-        self._table = table
-        self.batch = table.batch_global
-        """What the steps take at present."""
+    def __init__(self, config: DiveBatch) -> None:
+        self._table = config
+        self.batch = config.batch_global
+        """Current global batch size."""
         self.resized = 0
-        """Epochs that had passed at the last look."""
+        """Number of epochs completed at the last batch size decision."""
 
     def decide(self, seen: Seen) -> Decision:
-        """What the next step takes. Local."""
-        table, passed = self._table, seen.samples // seen.samples_per_epoch
-        if passed <= self.resized or not table.measures(passed - 1, self.batch):
+        """Return the next step's batch size, growing it after each measured epoch. Local."""
+        config, epochs = self._table, seen.samples // seen.samples_per_epoch
+        if epochs <= self.resized or not config.measures(epochs - 1, self.batch):
             return Decision(self.batch, self._gain())
-        self.resized = passed
-        diversity, before = seen.epoch_diversity, self.batch
+        self.resized = epochs
+        diversity, previous = seen.epoch_diversity, self.batch
         if diversity is None:
-            why = f"kept {before}: epoch {passed - 1} was not measured"
-            return Decision(before, self._gain(), why, {"action": "keep"})
-        wanted = table.delta * diversity
-        finite = math.isfinite(wanted)
+            reason = f"kept {previous}: epoch {epochs - 1} was not measured"
+            return Decision(previous, self._gain(), reason, {"action": "keep"})
+        target = config.delta * diversity
+        finite = math.isfinite(target)
         facts: Facts = {"epoch_diversity": diversity if finite else None}
-        self.batch = table.within(max(wanted, before) if finite else table.batch_max)
-        facts["action"] = "grow" if self.batch > before else "keep"
-        said = f"n * Delta = {diversity:.4g} by estimator {table.estimator}, times {table.delta:g}"
-        moved = f"{before} -> {self.batch}" if self.batch > before else f"kept {before}"
-        return Decision(self.batch, self._gain(), f"{moved}: {said}", facts)
+        self.batch = config.within(max(target, previous) if finite else config.batch_max)
+        facts["action"] = "grow" if self.batch > previous else "keep"
+        evidence = (
+            f"n * Delta = {diversity:.4g} by estimator {config.estimator}, times {config.delta:g}"
+        )
+        change = f"{previous} -> {self.batch}" if self.batch > previous else f"kept {previous}"
+        return Decision(self.batch, self._gain(), f"{change}: {evidence}", facts)
 
     def state(self) -> State:
-        """The batch and the last look. Local."""
+        """Return the batch size and the epoch of the last decision, for the checkpoint. Local."""
         return State(counters={"batch": self.batch, "resized": self.resized})
 
     def load_state(self, state: State) -> None:
-        """Go on from there, within the present bounds. Local."""
+        """Restore the policy from a checkpoint, clamping the batch size to the bounds. Local."""
         batch = state.counters.get("batch") or self._table.batch_global
         self.batch = self._table.within(int(batch))
         self.resized = int(state.counters.get("resized") or 0)

@@ -1,4 +1,4 @@
-"""The same number of samples at every step."""
+"""The default batch size policy: a constant global batch size."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from hpctrain.state import State
 
 @dataclass(frozen=True)
 class FixedPolicy:
-    """Always the same decision; remembers nothing."""
+    """Stateless batch size policy that uses the same global batch size at every step."""
 
     batch_global: int
 
     def decide(self, seen: Seen) -> Decision:
-        """`batch_global`, whenever asked. Local."""
+        """Return the constant batch size, regardless of the measurements. Local."""
         return Decision(self.batch_global)
 
     def state(self) -> State:
-        """Empty. Local."""
+        """Return an empty state: a constant batch size needs no checkpoint. Local."""
         return State()
 
     def load_state(self, state: State) -> None:
-        """Nothing to take back. Local."""
+        """Do nothing: a constant batch size has no state to restore. Local."""

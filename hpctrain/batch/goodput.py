@@ -1,37 +1,39 @@
-"""The batch that makes the most progress per second, by measured noise and measured step times.
+"""Goodput policy: choose the batch size with the most training progress per second.
 
-At every look, with B the present batch and B_S = 1 + noise_scale_factor * (b_s - 1):
+It uses the measured gradient noise and step times. At each check, with B the current batch size and
+B_S = 1 + noise_scale_factor * (b_s - 1):
 
     B*        = sqrt(B_half * (B_S - 1)),  B_half = fixed_s / per_sample_s
-    candidate = of batch_global * 2^k within [B/2, 4 B], batch_min, batch_max and, upwards,
-                delta * B_S + 1 with delta = 1 / efficiency_floor - 1: that of the largest goodput
-    change    if goodput(candidate) / goodput(B) - 1 > min_gain also at the end of the interval of
-                B_S that speaks against it: the low end for a larger batch, the high end for a
-                smaller one. Where a larger candidate does not pass, the next smaller is tried
-    shrink    to the next smaller rung, whatever the gain, where even the high end gives B an
+    candidate = the size batch_global * 2^k with the largest goodput within [B/2, 4 B], batch_min,
+                batch_max and, when growing, delta * B_S + 1 with delta = 1 / efficiency_floor - 1
+    change    if goodput(candidate) / goodput(B) - 1 > min_gain even at the unfavourable end of the
+                confidence interval of B_S: the low end for a larger batch, the high end for a
+                smaller one. If a larger candidate fails, the next smaller one is tried
+    shrink    to the next smaller size, whatever the gain, if even the high end gives B an
                 efficiency below `efficiency_floor`
 
-    retreat   where a growth turns out badly, by the noise or by the training loss: to the batch
-                before, and not again before four times as many samples (hpctrain/batch/retreat.py)
-    test      where the loss stands still after a growth: half the batch for some steps, and for
-                good if that makes the loss fall (hpctrain/batch/plateau.py)
+    retreat   to the previous size if the noise or the loss shows that an increase did harm; it is
+                not retried before four times as many samples (hpctrain/batch/retreat.py)
+    test      if the loss plateaus after an increase: halve the batch for some steps, and keep it
+                halved if the loss falls (hpctrain/batch/plateau.py)
 
-So the estimate says where to, and its interval whether. An estimate that is not resolved says
-"B_S is at least low": the batch may grow to what that justifies, and never shrinks by it.
+The point estimate thus picks the target, and the confidence interval decides whether to move. An
+unresolved estimate only gives a lower bound on B_S. The batch may grow as far as that bound
+justifies, and never shrinks because of it.
 
-Times of one batch size make B_half too small (hpctrain/batch/step_time_model.py). Once on so many ranks,
-where the batch would stay and no other size was timed, the next steps take twice as many samples, a
-trial. The first look that knows their times decides as if the batch had not changed.
+Step times of a single batch size underestimate B_half (hpctrain/batch/step_time_model.py). So, once
+per world size, if the batch size would stay and no other size has been timed, the policy doubles it
+as a trial. The first check that has the trial's times decides as if the batch size had not changed.
 
-A look is due `check_every` steps after the last one, and `cool_down_steps` after a change; when the
-noise is resolved for the first time and the times are known, the next question is a look.
+A check is due `check_every` steps after the last one, and `cool_down_steps` after a change. One
+also runs as soon as the noise is first resolved and the step times are known.
 
 Source: Qiao et al. 2021, "Pollux", OSDI: the objective, and a threshold of 5 %. Differences: the
-step time is a straight line, so that the best batch has a closed form (hpctrain/batch/scaling_efficiency.py);
-decisions fall during an epoch and go both ways; the interval of the estimate and a floor on
-efficiency (Yin et al. 2018, arXiv 1706.05699: B <= delta B_S + 1) bound them; batches are powers of
-two of the start. `noise_scale_factor` corrects a noise scale that is not the critical batch
-(Merrill et al. 2025, arXiv 2505.23971).
+step time is linear, so the best batch size has a closed form
+(hpctrain/batch/scaling_efficiency.py); decisions are made within an epoch and go both ways; the
+confidence interval and a floor on efficiency (Yin et al. 2018, arXiv 1706.05699: B <= delta B_S +
+1) bound them; batch sizes are the initial one times powers of two. `noise_scale_factor` corrects a
+noise scale that differs from the critical batch size (Merrill et al. 2025, arXiv 2505.23971).
 """
 
 from __future__ import annotations
@@ -60,43 +62,42 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import Goodput
 
 _TOLD = LEAST + 2
-"""Times that ranks tell each other of their steps until those of a trial are known. With [[sync]]
-rules that is every 16 steps: once of steps before the trial, once of both."""
+"""Number of all-reduced step reports after which a trial's step times are known. With [[sync]]
+rules a report covers 16 steps, so one may predate the trial and one may straddle its start.
+"""
 
 
 class GoodputPolicy(PeriodicPolicy):
-    """Runs the rule at the top of this file.
+    """Batch size policy that maximizes goodput, from the measured noise and step times.
 
     Args:
-        table: Its configuration.
+        config: The [batch] configuration section.
     """
 
-    def __init__(self, table: Goodput) -> None:
-        super().__init__(table)
-        self._goodput = table
-        self._rungs = ladder(table)
+    def __init__(self, config: Goodput) -> None:
+        super().__init__(config)
+        self._goodput = config
+        self._rungs = ladder(config)
         self.resolved = False
-        """Whether a resolved estimate was looked at."""
+        """True once the policy has seen a resolved gradient noise estimate."""
         self.tried = 0
-        """Ranks on which there was a trial."""
+        """World size at which the last timing trial ran; 0 if there has been none."""
         self.base: int | None = None
-        """The batch before the trial under way."""
+        """Batch size before the running timing trial; None if no trial is running."""
         self.guard = Guard()
 
     def due(self, seen: Seen) -> bool:
-        """Whether to look before this step. Local."""
-        if seen.resolved and not self.resolved:
-            return True
-        return seen.step - self.looked >= self._table.check_every
+        """Return True every `check_every` steps, and when the noise is first resolved. Local."""
+        return (seen.resolved and not self.resolved) or super().due(seen)
 
     def decide(self, seen: Seen) -> Decision:
-        """What the next step takes. Local."""
+        """Return the next step's batch size, and note when the noise is first resolved. Local."""
         decision = super().decide(seen)
         self.resolved = self.resolved or seen.resolved
         return decision
 
     def decide_now(self, seen: Seen) -> Decision:
-        """The batch for the steps to come, with a reason. Local."""
+        """Choose the batch size with the best goodput, unless the guard overrides it. Local."""
         noise, times = seen.noise, seen.times
         facts: Facts = {**noise_facts(noise), "action": "keep"}
         if noise is None:
@@ -105,51 +106,53 @@ class GoodputPolicy(PeriodicPolicy):
             return self.kept("the times of a step are not known yet", facts)
         low, point, high = self._believed(noise)
         since = seen.step - (self.changed or 0)
-        advice = self.guard.advise(self.batch, seen, since, high, in_words(noise), self._rungs)
-        if advice is not None:
-            facts["action"] = advice.action
-            if advice.batch == self.batch:
-                return self.kept(advice.why, facts)
+        override = self.guard.advise(self.batch, seen, since, high, in_words(noise), self._rungs)
+        if override is not None:
+            facts["action"] = override.action
+            if override.batch == self.batch:
+                return self.kept(override.why, facts)
             self.base = None
-            return self.moved(advice.batch, advice.why, facts)
+            return self.moved(override.batch, override.why, facts)
         if self.changed is not None and since < self._goodput.cool_down_steps:
             return self.kept("the last change is too recent", facts)
-        told = sum(step > (self.changed or 0) for step, _ in seen.losses)
-        if self.base and times.from_one_size and told < _TOLD:
-            return self.kept("the trial goes on", facts)
+        reports = sum(step > (self.changed or 0) for step, _ in seen.losses)
+        if self.base and times.from_one_size and reports < _TOLD:
+            return self.kept("the trial is still running", facts)
         base, self.base = self.base or self.batch, None
-        rungs = [rung for rung in self._rungs if self.guard.retreat.allows(rung, seen.samples)]
-        target, gain, why = weigh(
+        sizes = [size for size in self._rungs if self.guard.retreat.allows(size, seen.samples)]
+        target, gain, reason = weigh(
             base,
             (low, point, high),
             times,
-            rungs,
+            sizes,
             floor=self._goodput.efficiency_floor,
             least=self._goodput.min_gain,
         )
-        new = times.from_one_size and self.tried != seen.ranks
-        trial = target == base and new and 2 * base in rungs and self._is_efficient(2 * base, low)
+        untimed = times.from_one_size and self.tried != seen.ranks
+        trial = (
+            target == base and untimed and 2 * base in sizes and self._is_efficient(2 * base, low)
+        )
         if trial:
             self.tried, self.base = seen.ranks, base
-            target, why = 2 * base, f"a trial, to learn what a sample costs; {why}"
+            target, reason = 2 * base, f"a trial to measure the cost per sample; {reason}"
         facts |= times_facts(point, times)
         facts |= {"cap": self._cap(base, point, times), "gain": gain}
-        why = f"{why} ({in_words(noise)}, half of a step is fixed at {times.b_half:.0f})"
+        reason = f"{reason} ({in_words(noise)}, half of a step is fixed at {times.b_half:.0f})"
         if target == self.batch:
-            return self.kept(why, facts)
+            return self.kept(reason, facts)
         facts["action"] = "trial" if trial else "grow" if target > self.batch else "shrink"
         self.guard.retreat.note(self.batch, target, low, seen.samples)
-        return self.moved(target, why, facts)
+        return self.moved(target, reason, facts)
 
     def state(self) -> State:
-        """The batch, when it was looked at, what a trial knows, whether noise was resolved."""
+        """Return the batch size and the state of the trial and the guard for the checkpoint."""
         state = super().state()
         state.counters |= {"resolved": self.resolved, "tried": self.tried, "base": self.base}
         state.counters |= State.nested({"guard": self.guard.state()}).counters
         return state
 
     def load_state(self, state: State) -> None:
-        """Go on from there, at the nearest batch of the present ladder. Local."""
+        """Restore the policy, rounding its batch size down to a candidate size. Local."""
         super().load_state(state)
         self.batch = max((r for r in self._rungs if r <= self.batch), default=self._rungs[0])
         self.resolved = bool(state.counters.get("resolved"))
@@ -161,7 +164,7 @@ class GoodputPolicy(PeriodicPolicy):
         self.base = base if base in self._rungs else None
 
     def _believed(self, noise: NoiseEstimate) -> tuple[float, float, float]:
-        """Low end, best guess and high end of B_S."""
+        """Return the (low, point, high) estimates of B_S, scaled by `noise_scale_factor`."""
         point = noise.b_s if noise.resolved else noise.low
         factor = self._goodput.noise_scale_factor
         return scaled(noise.low, factor), scaled(point, factor), scaled(noise.high, factor)
@@ -170,7 +173,7 @@ class GoodputPolicy(PeriodicPolicy):
         return batch <= floor_batch(low, self._goodput.efficiency_floor)
 
     def _cap(self, batch: int, b_s: float, times: StepTimes) -> str | None:
-        """Which bound keeps the batch from B*; None: none does."""
+        """Return the name of the bound that keeps the batch size from its optimum, or None."""
         floor = floor_batch(b_s, self._goodput.efficiency_floor)
         above = {"efficiency_floor": floor, "batch_max": self._table.batch_max}
         below = {"batch_min": self._table.smallest, "half": batch / 2}

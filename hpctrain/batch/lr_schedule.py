@@ -1,43 +1,46 @@
-"""The step size: a schedule on the sample clock, scaled with the size of the batch.
+"""The learning rate: warm-up and decay by samples processed, and scaling with the batch size.
 
     lr = base * (batch / reference_batch)^p * warm-up * schedule * gain
-    batch: samples of an update: batch_global, or with [[sync]] those of one replica
+    batch: samples per update: batch_global, or with [[sync]] those of one replica
     p: kind = "none" 0, "linear" 1, "sqrt" 1/2
     kind = "stich": lr = base * (1 + M / reference_batch) / (1 + M / batch + 2 delay) instead, with
-    M = critical_batch and delay = exchange.delay: the same as "linear" far below M, flat above it
-    kind = "adascale": p = 1, and gain has the factor (B_simple + reference_batch) / (B_simple +
-    batch), B_simple the measured B_S - 1 (at least: the lower end of its interval, where it is not
-    resolved; 0 before it is known): "linear" far below B_simple, flat above it
+    M = critical_batch and delay = exchange.delay: like "linear" far below M, constant above it
+    kind = "adascale": p = 1, and gain includes the factor (B_simple + reference_batch) /
+    (B_simple + batch), with B_simple the measured B_S - 1 (the lower end of its interval if it is
+    not resolved; 0 before it is known): "linear" far below B_simple, constant above it
     warm-up:   min(1, (samples_seen + batch_global) / warm-up samples); 1 without warm-up
     constant:  1
     cosine:    f + (1 - f) * (1 + cos(pi * t)) / 2, f = final_fraction, t running from 0 to 1
                between the end of warm-up and the end of training
-    onecycle:  along half a cosine from 1/25 to 1 during warm-up (30 % of the run, where none is
-               given), then as cosine
-    wsd:       1, and in the last decay_fraction of the run in a straight line down to f
-               with train.budget that part of it, over all jobs (budget.py)
+    onecycle:  half a cosine from 1/25 to 1 during warm-up (30 % of the run by default), then
+               like cosine
+    wsd:       1, then linearly down to f in the last decay_fraction of the run; with train.budget,
+               in that fraction of the budget over all jobs (budget_schedule.py)
     step:      gamma^(number of milestones passed)
-    one's own: function(epoch, epochs), of the epochs passed and those of the run, with fractions
+    custom:    function(epoch, epochs), of the fractional epochs completed and in the whole run
 
-The clock counts samples over all ranks, so a change of the batch size in mid-run moves neither the
-end of warm-up nor a milestone. Warm-up counts the step's own samples too, so
-that the first step is not lost.
+Progress is counted in samples over all ranks, so changing the batch size during a run moves neither
+the end of warm-up nor a milestone. Warm-up includes the current step's samples, so that the first
+step has a non-zero learning rate.
 
-`gain` comes from the run: AdaScale's factor, and what a batch policy adds.
+`gain` is supplied at run time: AdaScale's factor, times any factor from the batch size policy.
 
 Source: Goyal et al. 2017, arXiv 1706.02677, section 2.1 (linear rule, warm-up; here warm-up starts
 at zero, not at the reference rate); Krizhevsky 2014, arXiv 1404.5997 (square root rule); Loshchilov
 and Hutter 2016, arXiv 1608.03983, equation 5 (cosine, without restarts); Smith, Topin 2017, arXiv
-1708.07120 (onecycle, in the form and with the numbers of torch's OneCycleLR, but the momentum stays
-as it is); Hu et al. 2024, arXiv
-2404.06395, section 4 (wsd: warm-up, stable, decay; there the decay is exponential); Stich,
-Mohtashami, Jaggi 2021, arXiv 2103.02351: step sizes up to B / (L (B + M)) for batches and 1 / (L (1
-+ M + delay)) for delays, put together as one rule relative to a tuned step size; a delay counts
-twice, because from the best step size without one their rule diverges at delays of M and more, and
-this one did not in any case tried (docs/studies/critical-batch.md). Johnson, Agrawal, Gu, Guestrin
-2020, arXiv 2007.05105, section 3 (AdaScale's gain, for SGD); there the schedule runs on the sum of
-gains and the run ends by it, here both stay on the sample clock, and the gain changes at looks
-(`batch.check_every`), not at every step.
+1708.07120 (onecycle, with the form and constants of torch's OneCycleLR, but without cycling the
+momentum); Hu et al. 2024, arXiv 2404.06395, section 4 (wsd: warm-up, stable, decay; their decay is
+exponential).
+
+Stich, Mohtashami, Jaggi 2021, arXiv 2103.02351, allow learning rates up to B / (L (B + M)) for
+batches and 1 / (L (1 + M + delay)) for delays. We combine these into one rule relative to a tuned
+learning rate. The delay counts twice because, starting from the best rate without delay, their rule
+diverges at delays of M and more, and ours did not in any case tested
+(docs/studies/critical-batch.md).
+
+Johnson, Agrawal, Gu, Guestrin 2020, arXiv 2007.05105, section 3 (AdaScale's gain, for SGD). They
+advance the schedule and end the run by the sum of the gains; here both follow the sample count, and
+the gain changes every `batch.check_every` steps, not at every step.
 """
 
 from __future__ import annotations
@@ -55,15 +58,15 @@ _POWER = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 1.0
 
 
 def adascale_gain(batch: float, reference: float, b_simple: float) -> float:
-    """What AdaScale takes off a step size in proportion to the batch. Local, pure.
+    """Return AdaScale's correction to a linearly scaled learning rate. Local, pure.
 
-    (b_simple + reference) / (b_simple + batch): reference / batch without noise, which leaves the
-    step size at that of the reference, and 1 for noise without end.
+    The factor is (b_simple + reference) / (b_simple + batch). Without noise that is reference /
+    batch, which cancels the linear scaling; with infinite noise it is 1.
 
     Args:
-        batch: Samples of an update.
-        reference: `reference_batch`.
-        b_simple: B_S - 1, from 0 to inf.
+        batch: Samples per update.
+        reference: The batch size for which the base learning rate was tuned.
+        b_simple: The gradient noise scale B_S - 1, from 0 to inf.
     """
     if math.isinf(b_simple):
         return 1.0
@@ -71,15 +74,16 @@ def adascale_gain(batch: float, reference: float, b_simple: float) -> float:
 
 
 def own_factor(schedule: str, epoch: float, epochs: float) -> float:
-    """What a user's function says. Local.
+    """Call a user-defined learning rate schedule and return its validated factor. Local.
 
     Args:
-        schedule: "package.module:function".
-        epoch: Passes over the training set before this step, with fraction.
-        epochs: Those of the whole run.
+        schedule: The function, as "package.module:function".
+        epoch: Fractional number of epochs completed before this step.
+        epochs: Number of epochs in the whole run.
 
     Raises:
-        ConfigError: the function is missing, takes other arguments or returns no such number.
+        ConfigError: the function is missing, takes other arguments, or does not return a finite,
+            non-negative number.
     """
     factor = load_function("lr.schedule", schedule, epoch, epochs)(epoch, epochs)
     if not isinstance(factor, int | float) or not 0.0 <= factor < math.inf:
@@ -91,38 +95,44 @@ def own_factor(schedule: str, epoch: float, epochs: float) -> float:
 
 
 class LrConfig(Table):
-    """[lr]: the step size of every step."""
+    """The [lr] configuration section: learning rate, warm-up, decay and batch size scaling."""
 
     kind: Literal["none", "linear", "sqrt", "adascale", "stich"] = "none"
-    """How the step size follows `batch_global`: not at all, in proportion, as its root (usual with
-    AdamW), by AdaScale's gain from the measured noise (for sgd), or by Stich's rule for a batch and
-    a delay."""
+    """Scaling of the learning rate with `batch_global`: none, linear, square root (usual with
+    AdamW), AdaScale's gain from the measured noise (for sgd), or Stich's rule for a batch size and
+    a gradient delay.
+    """
     base: float = Field(gt=0.0)
-    """The largest step size, for a batch of `reference_batch`."""
+    """Peak learning rate, at a batch size of `reference_batch`."""
     reference_batch: int | None = Field(default=None, ge=1)
-    """The samples of an update for which `base` was chosen: batch_global, or with [[sync]] a
-    replica's part of it. All kinds but "none" need it."""
+    """Batch size for which `base` was tuned: batch_global, or with [[sync]] one replica's part of
+    it. Required by all kinds but "none".
+    """
     critical_batch: float | None = Field(default=None, gt=0.0)
-    """For kind = "stich": the batch (and delay) beyond which more of it gains nothing."""
+    """Critical batch size (and delay) for kind = "stich", beyond which a larger one gains nothing.
+    """
     schedule: (
         Literal["constant", "cosine", "onecycle", "wsd", "step"]
         | Annotated[str, Field(pattern=PATTERN)]
     ) = "constant"
-    """How the step size falls after warm-up: not at all, along a cosine, only at the end of the
-    run, or at `milestones`. Or a function of your own, as "package.module:function": it gets the
-    epochs passed and those of the run, and returns a factor."""
+    """Learning rate decay after warm-up: none, along a cosine, only at the end of the run, or at
+    `milestones`. Or a custom function as "package.module:function", which receives the completed
+    and the total epochs and returns a factor.
+    """
     warmup_epochs: float = Field(default=0.0, ge=0.0)
-    """Length of the linear warm-up in passes over the training set."""
+    """Length of the linear learning rate warm-up, in epochs."""
     warmup_samples: int = Field(default=0, ge=0)
-    """The same in samples; give one of the two."""
+    """Length of the linear warm-up in samples; an alternative to `warmup_epochs`."""
     final_fraction: float = Field(default=0.0, ge=0.0, le=1.0)
-    """Where "cosine", "onecycle" and "wsd" end, as a fraction of the largest step size."""
+    """Final learning rate of "cosine", "onecycle" and "wsd", as a fraction of the peak."""
     decay_fraction: float = Field(default=0.2, gt=0.0, le=1.0)
-    """The last part of the run, in which schedule = "wsd" falls."""
+    """Final fraction of the run during which schedule = "wsd" decays the learning rate."""
     milestones: list[Annotated[float, Field(gt=0.0)]] = []
-    """Epochs, increasing, at which schedule = "step" multiplies by `gamma`."""
+    """Epochs, in increasing order, at which schedule = "step" multiplies the learning rate by
+    `gamma`.
+    """
     gamma: float = Field(default=0.1, gt=0.0, lt=1.0)
-    """Factor at each milestone."""
+    """Factor applied to the learning rate at each milestone."""
 
     @model_validator(mode="after")
     def _combination(self) -> LrConfig:
@@ -165,16 +175,16 @@ class LrConfig(Table):
         return self
 
     def require_fit(self, train: Train) -> None:
-        """Check the schedule against the length of the run. Local.
+        """Check that a run with a node-hour budget uses the "wsd" schedule. Local.
 
         Raises:
-            ValueError: with what is allowed.
+            ValueError: `train.budget` is set with another schedule.
         """
         if train.budget is not None and self.schedule != "wsd":
             raise ValueError(
                 f'lr.schedule = "{self.schedule}" runs over the whole training, and with '
                 'train.budget its end is known only when it is near: set lr.schedule = "wsd". The '
-                "step size then stays, and falls in the last lr.decay_fraction of the budget"
+                "learning rate then decays only in the last lr.decay_fraction of the budget"
             )
 
     def lr_at(
@@ -189,57 +199,51 @@ class LrConfig(Table):
         gain: float = 1.0,
         fallen: float | None = None,
     ) -> float:
-        """The step size of the next step. Local, pure.
+        """Return the learning rate of the next step. Local, pure.
 
         Args:
-            samples_seen: Samples, over all ranks, of the steps before this one.
-            total_samples: Samples of the whole run.
+            samples_seen: Samples processed before this step, over all ranks.
+            total_samples: Samples in the whole run.
             samples_per_epoch: Size of the training set.
-            batch_global: Samples of this step, over all ranks.
-            batch_update: Samples whose mean gradient one update takes, where that is not all of
-                them (`[[sync]]`); the scaling goes by it.
-            delay: Steps between taking and applying a gradient.
-            gain: Multiplies the result: `Decision.gain`, for kind = "adascale" with
-                `adascale_gain` in it.
-            fallen: What a budget makes of the schedule at this step (`Course.at`).
+            batch_global: Global batch size of this step.
+            batch_update: Samples that one update averages over, if fewer than `batch_global`
+                (`[[sync]]`). The scaling rule uses this number.
+            delay: Steps between computing a gradient and applying it.
+            gain: Multiplies the result: `Decision.gain`, which includes `adascale_gain` for
+                kind = "adascale".
+            budget_factor: The budget's decay factor (`Course.at`), which replaces the schedule's.
         """
         warmup = self.warmup_samples or self.warmup_epochs * samples_per_epoch
-        rising = min(1.0, (samples_seen + batch_global) / warmup) if warmup else 1.0
-        falling = 1.0
+        ramp = min(1.0, (samples_seen + batch_global) / warmup) if warmup else 1.0
+        decay_factor = 1.0
         if self.schedule == "onecycle":
             warmup = warmup or _ONECYCLE_RISES * total_samples
             half_wave = (1.0 - math.cos(math.pi * min(1.0, samples_seen / warmup))) / 2.0
-            rising = _ONECYCLE_STARTS + (1.0 - _ONECYCLE_STARTS) * half_wave
+            ramp = _ONECYCLE_STARTS + (1.0 - _ONECYCLE_STARTS) * half_wave
         if self.schedule in ("cosine", "onecycle"):
             rest = max(total_samples - warmup, 1)
             done = min(max((samples_seen - warmup) / rest, 0.0), 1.0)
             half_wave = (1.0 + math.cos(math.pi * done)) / 2.0
-            falling = self.final_fraction + (1.0 - self.final_fraction) * half_wave
+            decay_factor = self.final_fraction + (1.0 - self.final_fraction) * half_wave
         elif self.schedule == "wsd":
             decay = self.decay_fraction * total_samples
             left = min(max((total_samples - samples_seen) / decay, 0.0), 1.0)
-            falling = self.final_fraction + (1.0 - self.final_fraction) * left
+            decay_factor = self.final_fraction + (1.0 - self.final_fraction) * left
         elif self.schedule == "step":
             passed = sum(samples_seen >= epoch * samples_per_epoch for epoch in self.milestones)
-            falling = self.gamma**passed
+            decay_factor = self.gamma**passed
         elif ":" in self.schedule:
             epochs = (samples_seen / samples_per_epoch, total_samples / samples_per_epoch)
-            falling = own_factor(self.schedule, *epochs)
+            decay_factor = own_factor(self.schedule, *epochs)
         if fallen is not None:
-            falling = fallen
+            decay_factor = fallen
         batch_update = batch_update or batch_global
         if self.kind == "stich":
             assert self.critical_batch is not None
             assert self.reference_batch is not None
             critical = self.critical_batch
-            slowed = 1.0 + critical / batch_update + 2.0 * delay
-            return float(
-                self.base
-                * (1.0 + critical / self.reference_batch)
-                / slowed
-                * rising
-                * falling
-                * gain
-            )
+            slowdown = 1.0 + critical / batch_update + 2.0 * delay
+            peak = self.base * (1.0 + critical / self.reference_batch) / slowdown
+            return float(peak * ramp * decay_factor * gain)
         scale = (batch_update / (self.reference_batch or batch_update)) ** _POWER[self.kind]
-        return float(self.base * scale * rising * falling * gain)
+        return float(self.base * scale * ramp * decay_factor * gain)

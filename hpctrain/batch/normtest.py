@@ -1,21 +1,23 @@
-"""A batch at which the gradient's noise stays below a fraction of the gradient: the norm test.
+"""Norm test: grow the batch until the gradient noise is below a fraction of the gradient norm.
 
-    test:      s2 / B <= eta² |g_B|²          passed: the batch stays
+    test:      s2 / B <= eta² |g_B|²          if it passes, the batch size stays
     otherwise: B <- ceil(s2 / (eta² |g_B|²)), within the bounds
 
-variant = "average": s2 and mu2 are running averages, and |g_B|² = max(mu2, 0) + s2 / B, what the
-squared length of a mean of B gradients is on average. The batch settles where B = (1 - eta²) / eta²
-* B_simple, B_simple = s2/mu2; one look multiplies it by 1 / eta² at most.
-variant = "ddp": both are of the last measured step alone, s2 from the gradients of the groups (a
-rank's, or a micro-batch's) and |g_B|² that of their mean.
+variant = "average": s2 and mu2 are running averages, and |g_B|² = max(mu2, 0) + s2 / B, the
+expected squared norm of a mean of B gradients. The batch size settles at B = (1 - eta²) / eta² *
+B_simple, with B_simple = s2/mu2. One check multiplies it by at most 1 / eta².
 
-The batch never shrinks, as released; may_shrink = true takes the right side of the rule at every
-look, also where the test is passed.
+variant = "ddp": both come from the last measured step alone, s2 from the gradients of the groups
+(ranks or micro-batches) and |g_B|² from their mean.
+
+As published, the batch size never shrinks. With may_shrink = true the formula is applied at every
+check, also if the test passes.
 
 Source: Byrd, Chin, Nocedal, Wu 2012, "Sample size selection in optimization methods for machine
 learning", Math. Program. 134, equations 3.3 and 3.12 (the test, and the next size); Lau, Li, Xu,
 Liu, Kolar 2024, arXiv 2412.21124 (DDP-Norm: the variance between workers' gradients). Differences:
-s2 divides by groups - 1, which is unbiased; "average" takes no per-sample gradients; a cap holds.
+s2 divides by groups - 1, which is unbiased; "average" needs no per-sample gradients; the batch size
+is capped.
 """
 
 from __future__ import annotations
@@ -33,18 +35,18 @@ if TYPE_CHECKING:
 
 
 class NormTestPolicy(PeriodicPolicy):
-    """Runs the rule at the top of this file.
+    """Batch size policy that keeps the gradient noise below a fraction of the gradient norm.
 
     Args:
-        table: Its configuration.
+        config: The [batch] configuration section.
     """
 
-    def __init__(self, table: NormTest) -> None:
-        super().__init__(table)
-        self._test = table
+    def __init__(self, config: NormTest) -> None:
+        super().__init__(config)
+        self._test = config
 
     def decide_now(self, seen: Seen) -> Decision:
-        """The batch for the steps to come, with a reason. Local."""
+        """Run the norm test and return the batch size needed to pass it. Local."""
         facts: Facts = {**noise_facts(seen.noise), "action": "keep"}
         measured = self._measured(seen.noise, seen.latest)
         if measured is None:
@@ -53,20 +55,20 @@ class NormTestPolicy(PeriodicPolicy):
         allowed = self._test.eta**2 * mean_sq
         facts |= {"step_s2": s2, "mean_sq": mean_sq}
         passed = s2 / self.batch <= allowed
-        said = f"noise {s2 / self.batch:.3g}, allowed {allowed:.3g}"
+        reason = f"noise {s2 / self.batch:.3g}, allowed {allowed:.3g}"
         if passed and not self._test.may_shrink:
-            return self.kept(f"test passed, {said}", facts)
-        wanted = s2 / allowed if allowed > 0.0 else math.inf
-        batch = self._table.within(math.ceil(wanted) if math.isfinite(wanted) else math.inf)
+            return self.kept(f"test passed, {reason}", facts)
+        target = s2 / allowed if allowed > 0.0 else math.inf
+        batch = self._table.within(math.ceil(target) if math.isfinite(target) else math.inf)
         if batch == self.batch:
-            return self.kept(f"{'test passed' if passed else 'at its bound'}, {said}", facts)
+            return self.kept(f"{'test passed' if passed else 'at its bound'}, {reason}", facts)
         facts["action"] = "grow" if batch > self.batch else "shrink"
-        return self.moved(batch, said, facts)
+        return self.moved(batch, reason, facts)
 
     def _measured(
         self, noise: NoiseEstimate | None, latest: GroupSums | None
     ) -> tuple[float, float] | None:
-        """(s2, |g_B|²) by the variant; None where it is not known."""
+        """Return (s2, |g_B|²) for the configured variant, or None if not measured yet."""
         if self._test.variant == "average":
             if noise is None:
                 return None

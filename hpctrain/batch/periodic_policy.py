@@ -1,4 +1,4 @@
-"""A policy that looks at the measurements now and then, and holds its batch between two looks."""
+"""Base class of batch size policies that check the measurements every few steps."""
 
 from __future__ import annotations
 
@@ -13,31 +13,34 @@ if TYPE_CHECKING:
 
 
 class PeriodicPolicy(ABC):
-    """Asks `look` every `check_every` steps, and remembers the answer.
+    """Calls `choose_batch_size` every `check_every` steps, and keeps the result in between.
 
     Args:
-        table: Its configuration.
+        config: The [batch] configuration section.
     """
 
-    def __init__(self, table: AdaptiveTable) -> None:
-        self._table = table
-        self.batch = table.batch_global
-        """What the steps take at present."""
+    def __init__(self, config: AdaptiveTable) -> None:
+        self._table = config
+        self.batch = config.batch_global
+        """Current global batch size."""
         self.looked = 0
-        """Step of the last look."""
+        """Step at which the policy last checked the measurements."""
         self.changed: int | None = None
-        """Step of the last change."""
+        """Step at which the batch size last changed; None if it never has."""
 
     @abstractmethod
     def decide_now(self, seen: Seen) -> Decision:
-        """The batch for the steps to come, with a reason. Local."""
+        """Choose the batch size for the coming steps from the measurements, with a reason.
+
+        Local.
+        """
 
     def due(self, seen: Seen) -> bool:
-        """Whether to look before this step. Local."""
+        """Return True if `check_every` steps have passed since the last check. Local."""
         return seen.step - self.looked >= self._table.check_every
 
     def decide(self, seen: Seen) -> Decision:
-        """What the next step takes. Local."""
+        """Return the next step's batch size, choosing a new one if a check is due. Local."""
         if not self.due(seen):
             return Decision(self.batch)
         decision = self.decide_now(seen)
@@ -47,21 +50,21 @@ class PeriodicPolicy(ABC):
         self.batch = decision.batch_global
         return decision
 
-    def kept(self, why: str, facts: Facts) -> Decision:
-        """The present batch, and why it stays. Local."""
-        return Decision(self.batch, reason=f"kept {self.batch}: {why}", facts=facts)
+    def kept(self, reason: str, facts: Facts) -> Decision:
+        """Return a decision that keeps the current batch size, with the given reason. Local."""
+        return Decision(self.batch, reason=f"kept {self.batch}: {reason}", facts=facts)
 
-    def moved(self, batch: int, why: str, facts: Facts) -> Decision:
-        """Another batch, and why. Local."""
-        return Decision(batch, reason=f"{self.batch} -> {batch}: {why}", facts=facts)
+    def moved(self, batch: int, reason: str, facts: Facts) -> Decision:
+        """Return a decision that changes the batch size, with the given reason. Local."""
+        return Decision(batch, reason=f"{self.batch} -> {batch}: {reason}", facts=facts)
 
     def state(self) -> State:
-        """The batch and when it was last looked at and changed. Local."""
+        """Return the batch size and the steps of the last check and change to checkpoint. Local."""
         counters = {"batch": self.batch, "looked": self.looked, "changed": self.changed}
         return State(counters=dict(counters))
 
     def load_state(self, state: State) -> None:
-        """Go on from there, within the present bounds. Local."""
+        """Restore the policy from a checkpoint, clamping the batch size to the bounds. Local."""
         counters = state.counters
         self.batch = self._table.within(int(counters.get("batch") or self._table.batch_global))
         self.looked = int(counters.get("looked") or 0)

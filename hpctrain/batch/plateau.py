@@ -1,22 +1,22 @@
-"""Halves the batch for some steps where the training loss stands still, and looks whether it falls.
+"""Plateau test: halve the batch size when the loss stalls, and check whether the loss then falls.
 
-With a step size in proportion to the batch, the loss that SGD hovers at by noise is the same for
-all batches: it goes by lr / B. So where the loss stands still, and falls once batch and step size
-are halved, it was not noise that held it up but a step too long for the curvature. Training at such
-a step is stable, the parameters swing across the valley, and neither the noise nor a rising loss
-(hpctrain/batch/retreat.py) tells. Under rules that leave the step size as it is, a smaller batch
-only adds noise, the loss does not fall, and the batch is taken up again.
+If the learning rate is proportional to the batch size, SGD's noise floor depends on lr / B and so
+is the same for all batch sizes. If a stalled loss falls once both are halved, the cause was
+therefore not noise but a learning rate too large for the curvature. Such training is stable: the
+parameters oscillate across the valley, and neither the noise nor a rising loss
+(hpctrain/batch/retreat.py) reveals it. If the learning rate does not scale with the batch size, a
+smaller batch only adds noise, the loss does not fall, and the batch size is restored.
 
-    stands     over the `WATCHED` last losses, all of the present batch, a straight line does not
-               fall by twice the standard error of its slope
-    test       `TEST` steps at half the batch, or as many as it takes until `LAST` losses are told
-    verdict    the mean of the `LAST` losses of these steps is below that of the `WATCHED` before
-               them by `SIGMAS` standard errors or more: the batch stays halved
-    again      not before twice as many samples, so that a run has a logarithmic number of tests
+    plateau    the slope of a line through the last `WATCHED` losses, all at the current batch size,
+               is not negative by two standard errors
+    test       `TEST` steps at half the batch size, or more until `LAST` losses are reported
+    result     if the mean of the last `LAST` losses is at least `SIGMAS` standard errors below that
+               of the `WATCHED` before the test, the batch size stays halved
+    repeat     not before twice as many samples, so that a run has a logarithmic number of tests
 
 Source: Cohen et al. 2021, "Gradient descent on neural networks typically occurs at the edge of
-stability", arXiv 2103.00065, for training that neither diverges nor gets on; Mandt, Hoffman, Blei
-2017, arXiv 1704.04289, equation 12, for lr / B. The test is this project's own.
+stability", arXiv 2103.00065, for training that neither diverges nor progresses; Mandt, Hoffman,
+Blei 2017, arXiv 1704.04289, equation 12, for lr / B. The test is this project's own.
 """
 
 from __future__ import annotations
@@ -34,60 +34,65 @@ SIGMAS = 4.0
 _AGAIN = 2
 
 Losses = Sequence[tuple[int, float]]
-"""(step, loss), oldest first: `Seen.losses`."""
+"""Pairs of (step, training loss), oldest first, as in `Seen.losses`."""
 
 
 @dataclass
 class Plateau:
-    """The test under way, and when the next may come. Every method is local."""
+    """Detects a loss plateau and tests whether half the batch size ends it. Local.
+
+    The field names are checkpoint keys.
+    """
 
     tested: int | None = None
-    """The batch that was halved; None while there is no test."""
+    """Batch size before it was halved; None while no test is running."""
     level: float = 0.0
-    """Mean loss at that batch."""
+    """Mean training loss before the batch size was halved."""
     error_sq: float = 0.0
-    """Squared standard error of it."""
+    """Squared standard error of the mean loss before the batch size was halved."""
     until: int = 0
-    """No test before so many samples have been seen."""
+    """Number of samples that must have been processed before the next test may start."""
 
     def stands(self, losses: Losses, since: int, samples: int) -> bool:
-        """Whether it is time for a test.
+        """Return True if the loss has plateaued at the current batch size and a test is allowed.
 
         Args:
-            losses: `Seen.losses`.
-            since: Steps since the batch was changed.
-            samples: Seen so far.
+            losses: The recent (step, loss) pairs.
+            since: Number of steps since the batch size last changed.
+            samples: Number of samples processed so far.
         """
-        watched = losses[-WATCHED:]
-        if samples < self.until or len(watched) < WATCHED:
+        window = losses[-WATCHED:]
+        if samples < self.until or len(window) < WATCHED:
             return False
-        if watched[0][0] <= watched[-1][0] - since:
+        if window[0][0] <= window[-1][0] - since:
             return False
-        steps, told = zip(*watched, strict=True)
-        line = linear_regression(steps, told)
-        rests = [y - line.intercept - line.slope * x for x, y in watched]
-        middle = fmean(steps)
-        error_sq = sum(r * r for r in rests) / (WATCHED - 2) / sum((x - middle) ** 2 for x in steps)
+        steps, values = zip(*window, strict=True)
+        line = linear_regression(steps, values)
+        residuals = [y - line.intercept - line.slope * x for x, y in window]
+        mean_step = fmean(steps)
+        error_sq = (
+            sum(r * r for r in residuals) / (WATCHED - 2) / sum((x - mean_step) ** 2 for x in steps)
+        )
         return bool(line.slope > -2.0 * error_sq**0.5)
 
     def begin(self, batch: int, losses: Losses, samples: int) -> int:
-        """`batch` is to be tested; its half."""
-        told = [loss for _, loss in losses[-WATCHED:]]
-        self.level, self.error_sq = fmean(told), variance(told) / len(told)
+        """Record the current loss level as the test's baseline, and return half of `batch`."""
+        values = [loss for _, loss in losses[-WATCHED:]]
+        self.level, self.error_sq = fmean(values), variance(values) / len(values)
         self.tested, self.until = batch, _AGAIN * samples
         return batch // 2
 
     def over(self, losses: Losses, since: int) -> bool:
-        """Whether the test that began `since` steps ago has been long enough."""
-        told = sum(step > losses[-1][0] - since for step, _ in losses)
-        return since >= TEST and told >= LAST
+        """Return True if the test that started `since` steps ago has enough steps and losses."""
+        n_losses = sum(step > losses[-1][0] - since for step, _ in losses)
+        return since >= TEST and n_losses >= LAST
 
     def fell(self, losses: Losses) -> bool:
-        """The verdict, at the end of a test: whether the loss fell."""
-        told = [loss for _, loss in losses[-LAST:]]
+        """End the test, and return True if the loss fell significantly at half the batch size."""
+        values = [loss for _, loss in losses[-LAST:]]
         self.tested = None
-        error_sq = self.error_sq + variance(told) / len(told)
-        return bool(fmean(told) < self.level - SIGMAS * error_sq**0.5)
+        error_sq = self.error_sq + variance(values) / len(values)
+        return bool(fmean(values) < self.level - SIGMAS * error_sq**0.5)
 
     def state(self) -> State:
         return State(counters=dict(vars(self)))

@@ -1,4 +1,4 @@
-"""What a batch policy sees and says. Everything it sees is equal on all ranks."""
+"""The `BatchPolicy` interface, with its inputs (identical on all ranks) and its decision."""
 
 from __future__ import annotations
 
@@ -10,80 +10,83 @@ from hpctrain.noise.estimate import GroupSums, NoiseEstimate
 from hpctrain.state import Stateful
 
 Facts = dict[str, float | bool | str | None]
-"""Numbers behind a decision, by name; null where one is not known."""
+"""The values behind a batch size decision, by name; None if unknown."""
 
 
 @dataclass(frozen=True)
 class StepTimes:
-    """Seconds of a step as a straight line: t(B) = fixed_s + per_sample_s * B."""
+    """Linear model of the step time in seconds: t(B) = fixed_s + per_sample_s * B."""
 
     fixed_s: float
-    """What a step costs whatever it takes: waiting for the exchange, the update."""
+    """Seconds per step that do not depend on the batch size: gradient exchange and optimizer step.
+    """
     per_sample_s: float
-    """What one more sample of the global batch costs."""
+    """Seconds that one more sample in the global batch adds to a step."""
     from_one_size: bool = False
-    """Whether all steps had the same batch: what a pass costs whatever its size is then counted per
-    sample."""
+    """True if only one batch size was timed. The fixed overhead of the forward and backward passes
+    is then counted as cost per sample.
+    """
 
     @property
     def b_half(self) -> float:
-        """The batch at which half of a step is fixed cost."""
+        """The batch size at which the fixed cost is half of the step time."""
         return self.fixed_s / self.per_sample_s
 
 
 LOSSES = 64
-"""Training losses that a policy sees."""
+"""Number of recent training losses that a batch size policy receives."""
 
 
 @dataclass(frozen=True)
 class Seen:
-    """What is known before a step."""
+    """The inputs of a batch size policy: training progress and the latest measurements."""
 
     step: int
     samples: int
     epoch: float
-    """Passes over the training set, with fraction."""
+    """Fractional number of epochs completed."""
     samples_per_epoch: int
     ranks: int
     noise: NoiseEstimate | None = None
-    """None before the first measured step, or where nothing is measured."""
+    """Gradient noise estimate; None before the first measured step or if noise is not measured."""
     latest: GroupSums | None = None
-    """The last measured step's own sums, not averaged."""
+    """Gradient statistics of the last measured step alone, without averaging over steps."""
     times: StepTimes | None = None
-    """None before they are known."""
+    """Fitted model of the step time; None until enough steps have been timed."""
     epoch_diversity: float | None = None
-    """n * Delta of the last whole epoch by DiveBatch's estimator, or its exact value at the end of
-    that epoch, for the policy that asks for it."""
+    """Gradient diversity n * Delta of the last full epoch, by DiveBatch's estimator or exactly at
+    the epoch's end. Set only if the policy requires it.
+    """
     losses: Sequence[tuple[int, float]] = ()
-    """(step, mean training loss) of the last `LOSSES` times that ranks told it, oldest first."""
+    """The last `LOSSES` all-reduced (step, mean training loss) pairs, oldest first."""
     splits: bool = False
-    """Whether a single rank takes some shares in two passes to measure its noise."""
+    """True if a single rank splits some batches into two micro-batches to measure the noise."""
 
     @property
     def resolved(self) -> bool:
-        """Whether times are known, and noise so well that the mean gradient stands out of it."""
+        """True if step times are known and the mean gradient is distinguishable from noise."""
         return self.times is not None and self.noise is not None and self.noise.resolved
 
 
 @dataclass(frozen=True)
 class Decision:
-    """What the next step takes."""
+    """A batch size policy's output: the next step's global batch size and learning rate factor."""
 
     batch_global: int
     gain: float = 1.0
-    """The step size is multiplied by it, beside the rule of [lr]."""
+    """Factor applied to the learning rate, in addition to the [lr] scaling rule."""
     reason: str = ""
-    """Why, in plain words; "" where nothing was considered."""
+    """Human-readable explanation of the decision; "" if no change was considered."""
     facts: Facts = field(default_factory=dict)
-    """The numbers behind it, for batch_plan.jsonl."""
+    """The values behind the decision, written to batch_plan.jsonl."""
 
 
 class BatchPolicy(Stateful, Protocol):
-    """Decides the size of each step's batch from numbers that are equal on all ranks."""
+    """Interface of a policy that chooses each step's batch size, identically on all ranks."""
 
     def decide(self, seen: Seen) -> Decision:
-        """What the next step takes; asked before every step. Local.
+        """Return the batch size and learning rate factor for the next step. Local.
 
-        A `reason` is given whenever the policy weighed a change, also where it kept the batch.
+        Set the decision's `reason` whenever a change was considered, even if the batch size stays.
         """
         ...

@@ -1,9 +1,9 @@
-"""The batches and step sizes of a recorded run, again.
+"""Replay the batch sizes and learning rate factors of a recorded run.
 
-batch_plan.jsonl holds a line for every decision: from which sample on, which batch, and which
-factor of the step size. A step takes the last line at or before its first sample. The decisions of
-policies that go by measured times differ from run to run; with them read back, the same
-configuration, seed and number of ranks give the same parameters bit for bit.
+batch_plan.jsonl has one line per decision, with the sample at which it starts, the batch size and
+the learning rate factor. A step uses the last line at or before its first sample. Policies that
+depend on measured times decide differently in every run. Replaying their plan with the same
+configuration, seed and world size gives bitwise identical parameters.
 """
 
 from __future__ import annotations
@@ -24,60 +24,60 @@ if TYPE_CHECKING:
 
 MAX_PLAN_BYTES = 256 << 20
 PLAN = "batch_plan.jsonl"
-"""The file of a run folder that holds the plan."""
+"""Name of the batch plan file in a run directory."""
 FORMAT = 1
-"""The newest of its lines that can be read."""
+"""Newest format version of the batch plan that can be read."""
 
 
-def follow(table: Replay) -> ReplayPolicy:
-    """The running policy. Local; reads the plan.
+def follow(config: Replay) -> ReplayPolicy:
+    """Read the configured batch plan and create the policy that replays it. Local.
 
     Raises:
-        ConfigError: the plan cannot be read, or is not one of a run with this start batch.
+        ConfigError: the plan cannot be read, or starts with another batch size.
     """
-    path, lines = Path(table.plan).expanduser(), planned_by(table)
-    if lines[0].batch_global != table.batch_global:
+    path, lines = Path(config.plan).expanduser(), planned_by(config)
+    if lines[0].batch_global != config.batch_global:
         raise ConfigError(
             f"{path} starts with batch_global = {lines[0].batch_global}, and [batch] with "
-            f"{table.batch_global}; set batch.batch_global = {lines[0].batch_global}"
+            f"{config.batch_global}; set batch.batch_global = {lines[0].batch_global}"
         )
     return ReplayPolicy(lines)
 
 
-def planned_by(table: Replay) -> list[Planned]:
-    """The lines that a table names. Local.
+def planned_by(config: Replay) -> list[Planned]:
+    """Read the batch plan that `batch.plan` names, as a file or as a run directory. Local.
 
     Raises:
-        ConfigError: as `read_plan`.
+        ConfigError: the file cannot be read or is not a valid plan.
     """
-    path = Path(table.plan).expanduser()
+    path = Path(config.plan).expanduser()
     return read_plan(path / PLAN if path.is_dir() else path)
 
 
 class Planned(BaseModel):
-    """One line of a plan; its other keys are for people."""
+    """One line of batch_plan.jsonl; keys that replay does not need are ignored."""
 
     model_config = ConfigDict(frozen=True, strict=True, allow_inf_nan=False)
 
     samples: int = Field(ge=0)
-    """It holds from this sample on."""
+    """Number of samples processed when this decision takes effect."""
     batch_global: int = Field(ge=1)
     lr_gain: float = Field(default=1.0, gt=0.0)
-    """`Decision.gain`."""
+    """Learning rate factor of the decision (`Decision.gain`)."""
     reason: str = ""
     splits: bool | None = None
-    """`Seen.splits` of the run; on its first line."""
+    """True if the run split batches to measure noise (`Seen.splits`); only on the first line."""
     lr_height: float | None = None
-    """With a budget, what the schedule multiplies the step size by there; None: as before."""
+    """Learning rate factor of the budget schedule at this point; None if unchanged."""
     ends_at: int | None = None
-    """Samples at which it is down, and the run ends; None: it stays."""
+    """Sample count at which the budget's decay completes and the run ends; None without decay."""
 
 
 def read_plan(path: Path) -> list[Planned]:
-    """The lines of a plan, by ascending samples, the first at 0. Local.
+    """Parse a batch plan file and check that its sample counts start at 0 and increase. Local.
 
     Raises:
-        ConfigError: the file cannot be read or is no plan; names the line.
+        ConfigError: the file cannot be read or is not a valid plan; the message names the line.
         NewerFormat: a newer hpctrain wrote it.
     """
     try:
@@ -91,8 +91,8 @@ def read_plan(path: Path) -> list[Planned]:
     require_format(_format_of(texts[-1]) if texts else None, FORMAT, path)
     lines = [_planned(text, f"{path}:{number}") for number, text in enumerate(texts, start=1)]
     if not lines or lines[0].samples != 0:
-        found = f"at sample {lines[0].samples}" if lines else "nowhere"
-        raise ConfigError(f"{path} starts {found}; a plan starts at sample 0")
+        start = f"at sample {lines[0].samples}" if lines else "nowhere"
+        raise ConfigError(f"{path} starts {start}; a plan starts at sample 0")
     for number in range(1, len(lines)):
         before, now = lines[number - 1].samples, lines[number].samples
         if now <= before:
@@ -103,10 +103,10 @@ def read_plan(path: Path) -> list[Planned]:
 
 
 class ReplayPolicy:
-    """Follows a plan; remembers how many of its lines it has told.
+    """Batch size policy that repeats the decisions in a recorded batch plan.
 
     Args:
-        lines: The plan, as `read_plan` gives it.
+        lines: The plan's entries, as `read_plan` returns them.
     """
 
     def __init__(self, lines: list[Planned]) -> None:
@@ -115,15 +115,15 @@ class ReplayPolicy:
         self.told = 0
 
     def decide(self, seen: Seen) -> Decision:
-        """What the next step takes. Local.
+        """Return the recorded batch size and learning rate factor for the next step. Local.
 
         Raises:
-            ConfigError: the recorded run took other passes than this one.
+            ConfigError: the recorded run split its batches differently to measure the noise.
         """
         splits = self._lines[0].splits
         if splits is not None and splits != seen.splits:
             raise ConfigError(
-                "batch.plan is of a run that took some shares in two passes to measure its noise; "
+                "batch.plan is of a run that split some batches in two passes to measure noise; "
                 'set batch.measure = "on" to repeat it bit for bit'
                 if splits
                 else "batch.plan is of a run that measured nothing on its one rank; drop "
@@ -134,15 +134,15 @@ class ReplayPolicy:
         if reached == self.told:
             return Decision(line.batch_global, line.lr_gain)
         self.told = reached
-        why = line.reason or f"{line.batch_global}: as recorded"
-        return Decision(line.batch_global, line.lr_gain, why, {"action": "replay"})
+        reason = line.reason or f"{line.batch_global}: as recorded"
+        return Decision(line.batch_global, line.lr_gain, reason, {"action": "replay"})
 
     def state(self) -> State:
-        """The lines told. Local."""
+        """Return the number of plan entries replayed so far, for the checkpoint. Local."""
         return State(counters={"told": self.told})
 
     def load_state(self, state: State) -> None:
-        """Go on from there. Local."""
+        """Restore the number of replayed plan entries from a checkpoint. Local."""
         self.told = int(state.counters.get("told") or 0)
 
 
@@ -150,10 +150,11 @@ def _format_of(text: str) -> object:
     try:
         return json.loads(text).get("format")
     except (ValueError, AttributeError):
-        return None  # what is wrong with the line is told with its number
+        return None  # parsing the line reports the error, with the line number
 
 
 def _planned(text: str, where: str) -> Planned:
+    """Parse one line of a batch plan; `where` is its file and line number, for the error."""
     try:
         return Planned.model_validate_json(text)
     except ValidationError as error:

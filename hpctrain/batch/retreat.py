@@ -1,16 +1,18 @@
-"""Goes back to a smaller batch where a growth turns out badly.
+"""Roll back a batch size increase after which training got worse.
 
-A step size that grows with the batch meets a limit that gradient noise knows nothing of: beyond
-about 2 / (largest curvature) the parameters swing across the valley. That shows in two ways.
+A learning rate that grows with the batch size reaches a limit that the gradient noise does not
+predict: beyond about 2 / (largest curvature) the parameters oscillate across the valley. There are
+two symptoms.
 
     noise   the mean gradient grows and B_S = 1 + s2 / mu2 falls, often by a factor of 2 to 50: its
-            interval comes to lie below `SUNK` times the lower end that the growth went by
-    loss    the training loss rises: its mean over the `RECENT` last tellings, or those since the
-            change, is above that of up to `EARLIER` before by more than `SIGMAS` standard errors
+            interval drops below `SUNK` times the lower end that justified the increase
+    loss    the training loss rises: the mean of the last `RECENT` reports (or those since the
+            change) exceeds that of up to `EARLIER` before by more than `SIGMAS` standard errors
 
-Either takes the last growth back, and that batch is barred until `PATIENCE` times the samples have
-been seen: it is tried a logarithmic number of times, and the next one later. Neither is asked
-within `MENDING` steps of going back, when what is measured is still of the larger batch.
+Either symptom undoes the last increase and blocks that batch size until `PATIENCE` times as many
+samples have been processed. It is thus retried a logarithmic number of times, and the next larger
+size later still. Neither symptom is checked within `MENDING` steps of a rollback, while the
+measurements still reflect the larger batch.
 """
 
 from __future__ import annotations
@@ -29,26 +31,26 @@ EARLIER = 30
 SIGMAS = 4.0
 MENDING = 30
 _FEWEST = 5
-"""Losses of either kind, without which nothing is said."""
+"""Minimum number of recent losses, and of baseline losses, needed to compare them."""
 
 
 @dataclass
 class Retreat:
-    """What is remembered of growths. Every method is local."""
+    """Tracks batch size increases, detects harmful ones and blocks them for a while. Local."""
 
     growths: list[tuple[int, float]] = field(default_factory=list)
-    """(the batch before, lower end of B_S) of those that still hold, oldest first."""
+    """(previous batch size, lower end of B_S) of each increase still in effect, oldest first."""
     barred: int | None = None
-    """The smallest batch that is not taken before ..."""
+    """Smallest batch size that is blocked after a rollback; None if none is."""
     until: int = 0
-    """... so many samples have been seen; then it, and nothing above it."""
+    """Sample count from which the blocked batch size, but no larger one, is allowed again."""
     went_back: bool = False
-    """Whether the last change took a growth back."""
+    """True if the last change of the batch size was a rollback."""
 
     def note(self, before: int, after: int, low: float, samples: int) -> None:
-        """The batch changes by a decision on its own merit; `low` is the lower end of B_S."""
+        """Record a regular batch size change (not a rollback); `low` is the lower end of B_S."""
         self.went_back = False
-        if after == self.barred:  # what it once took back, and above it nothing for as long again
+        if after == self.barred:  # retrying the blocked size: now block the next larger one
             self.barred, self.until = 2 * after, PATIENCE * samples
         if after > before:
             self.growths.append((before, low))
@@ -56,43 +58,43 @@ class Retreat:
             self.growths = [growth for growth in self.growths if growth[0] < after]
 
     def sank(self, high: float) -> bool:
-        """Whether B_S, whose upper end is `high`, is far below what the last growth went by."""
+        """Return True if the upper end of B_S is far below its value at the last increase."""
         return bool(self.growths) and high < SUNK * self.growths[-1][1]
 
     def rose(self, losses: Sequence[tuple[int, float]], since: int) -> bool:
-        """Whether the training loss went up since the last growth, or lately.
+        """Return True if the training loss has risen significantly after a batch size increase.
 
         Args:
-            losses: `Seen.losses`.
-            since: Steps since the last change.
+            losses: The recent (step, loss) pairs.
+            since: Number of steps since the batch size last changed.
         """
-        told = [loss for _, loss in losses]
+        values = [loss for _, loss in losses]
         latest = losses[-1][0] if losses else 0
         count = min(RECENT, max(sum(step > latest - since for step, _ in losses), 1))
-        recent, earlier = told[-count:], told[-count - EARLIER : -count]
+        recent, earlier = values[-count:], values[-count - EARLIER : -count]
         if not self.growths or min(len(recent), len(earlier)) < _FEWEST:
             return False
         error = stdev(earlier) * (1.0 / len(recent) + 1.0 / len(earlier)) ** 0.5
         return bool(fmean(recent) > fmean(earlier) + SIGMAS * error)
 
     def mending(self, since: int) -> bool:
-        """Whether the last change, `since` steps ago, was back to a batch, and lately."""
+        """Return True if the last change, `since` steps ago, was a rollback and is still recent."""
         return self.went_back and since < MENDING
 
     def take_back(self, batch: int, samples: int) -> int:
-        """The last growth, to `batch`, is taken back; the batch before it."""
+        """Undo the last increase, block its size `batch`, and return the previous batch size."""
         before, _ = self.growths[-1]
         self.bar(batch, before, samples)
         self.went_back = True
         return before
 
-    def bar(self, batch: int, taken: int, samples: int) -> None:
-        """Nothing from `batch` on until `PATIENCE` times the samples; `taken` is taken instead."""
+    def bar(self, batch: int, fallback: int, samples: int) -> None:
+        """Block sizes from `batch` up for a back-off period; training continues at `fallback`."""
         self.barred, self.until = batch, PATIENCE * samples
-        self.growths = [growth for growth in self.growths if growth[0] < taken]
+        self.growths = [growth for growth in self.growths if growth[0] < fallback]
 
     def allows(self, batch: int, samples: int) -> bool:
-        """Whether a batch may be taken."""
+        """Return True if this batch size is not blocked after `samples` samples."""
         if self.barred is None or batch < self.barred:
             return True
         return batch == self.barred and samples >= self.until

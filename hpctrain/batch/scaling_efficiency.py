@@ -1,17 +1,18 @@
-"""The arithmetic that batch policies share: what a batch is worth, which batches there are.
+"""Formulas for statistical efficiency, goodput and the best batch size, shared by the policies.
 
-efficiency(B) = 1 / (1 + (B - 1) / B_S)             progress per sample, of that at batch 1
-goodput(B)    = B / t(B) * efficiency(B)            useful samples per second
-B*            = sqrt(B_half * (B_S - 1))            has the largest goodput for t(B) = a + b B,
-                                                    B_half = a / b
-goodput(c B*) / goodput(B*) >= 4 c / (1 + c)²       a factor of two from B* costs at most 11 %
+    efficiency(B) = 1 / (1 + (B - 1) / B_S)        progress per sample, relative to batch size 1
+    goodput(B)    = B / t(B) * efficiency(B)       useful samples per second
+    B*            = sqrt(B_half * (B_S - 1))       maximizes the goodput for t(B) = a + b B,
+                                                   where B_half = a / b
+    goodput(c B*) / goodput(B*) >= 4 c / (1 + c)²  missing B* by a factor of 2 costs at most 11 %
 
-B_S = 1 + s2/mu2 is the bound of `hpctrain.noise.estimate`. efficiency(B) is AdaScale's gain over
-its scale and Pollux's statistical efficiency, both relative to batch 1.
+B_S = 1 + s2/mu2 is the gradient diversity bound of `hpctrain.noise.estimate`. efficiency(B) is
+AdaScale's gain divided by its scale, and Pollux's statistical efficiency, both relative to batch
+size 1.
 
 Source: Qiao et al. 2021, "Pollux", OSDI (goodput); McCandlish et al. 2018, arXiv 1812.06162 (their
 simple noise scale is B_S - 1); Yin et al. 2018, arXiv 1706.05699 (B <= delta B_S + 1). The closed
-form of B* is the argmax of Pollux's goodput for a straight-line step time.
+form of B* is the argmax of Pollux's goodput for a linear step time.
 """
 
 from __future__ import annotations
@@ -28,51 +29,60 @@ if TYPE_CHECKING:
 
 
 def efficiency(batch: float, b_s: float) -> float:
-    """Progress per sample at a batch, relative to batch 1; in (0, 1]. Local, pure."""
+    """Return the progress per sample at a batch size, relative to size 1; in (0, 1].
+
+    Local, pure.
+    """
     return 1.0 / (1.0 + (batch - 1.0) / b_s)
 
 
 def goodput(batch: float, b_s: float, times: StepTimes) -> float:
-    """Useful samples per second. Local, pure."""
+    """Return the goodput: samples per second times statistical efficiency. Local, pure."""
     step_s = times.fixed_s + times.per_sample_s * batch
     return batch / step_s * efficiency(batch, b_s)
 
 
 def best_batch(b_s: float, times: StepTimes) -> float:
-    """B*, the batch of the largest goodput. Local, pure."""
+    """Return B*, the batch size that maximizes the goodput. Local, pure."""
     return math.sqrt(times.b_half * max(b_s - 1.0, 0.0))
 
 
 def gain_of(target: int, batch: int, b_s: float, times: StepTimes) -> float:
-    """By what share the goodput of `target` exceeds that of `batch`. Local, pure."""
+    """Return the relative goodput gain of batch size `target` over `batch`. Local, pure."""
     return goodput(target, b_s, times) / goodput(batch, b_s, times) - 1.0
 
 
 def floor_batch(b_s: float, floor: float) -> float:
-    """The largest batch whose efficiency is at least `floor`. Local, pure."""
+    """Return the largest batch size whose statistical efficiency is at least `floor`.
+
+    Local, pure.
+    """
     return (1.0 / floor - 1.0) * b_s + 1.0
 
 
 def scaled(b_s: float, factor: float) -> float:
-    """B_S where the critical batch is `factor` times the measured B_S - 1. Local, pure."""
+    """Return B_S with its noise scale B_S - 1 multiplied by `factor`. Local, pure."""
     return 1.0 + factor * max(b_s - 1.0, 0.0)
 
 
-def ladder(table: AdaptiveTable) -> list[int]:
-    """The start batch times powers of two within the bounds, ascending. Local, pure.
+def ladder(config: AdaptiveTable) -> list[int]:
+    """Return the initial batch size times powers of two, within the bounds, ascending.
 
-    Below the start only where it divides without a rest.
+    Sizes below the initial one are included only if they divide it exactly. Local, pure.
     """
-    rungs = [table.batch_global]
-    while rungs[0] % 2 == 0 and rungs[0] // 2 >= table.smallest:
-        rungs.insert(0, rungs[0] // 2)
-    while rungs[-1] * 2 <= table.batch_max:
-        rungs.append(rungs[-1] * 2)
-    return rungs
+    sizes = [config.batch_global]
+    while sizes[0] % 2 == 0 and sizes[0] // 2 >= config.smallest:
+        sizes.insert(0, sizes[0] // 2)
+    while sizes[-1] * 2 <= config.batch_max:
+        sizes.append(sizes[-1] * 2)
+    return sizes
 
 
 def cap_of(best: float, above: dict[str, float], below: dict[str, float]) -> str | None:
-    """The name of the nearest bound that `best` lies beyond; None: it lies within. Local, pure."""
+    """Return the name of the tightest upper or lower bound that `best` violates, or None.
+
+    Local, pure.
+    """
     name = min(above, key=lambda key: above[key])
     if best > above[name]:
         return name
@@ -81,7 +91,10 @@ def cap_of(best: float, above: dict[str, float], below: dict[str, float]) -> str
 
 
 def noise_facts(noise: NoiseEstimate | None) -> Facts:
-    """The estimate as numbers for batch_plan.jsonl; null where it says nothing. Local, pure."""
+    """Return the noise estimate as fields for batch_plan.jsonl; None for unknown values.
+
+    Local, pure.
+    """
     if noise is None:
         return {}
     return {
@@ -95,19 +108,22 @@ def noise_facts(noise: NoiseEstimate | None) -> Facts:
 
 
 def percent(share: float) -> str:
-    """A share in words. Local, pure."""
+    """Format a fraction as a whole percentage, such as "5 %". Local, pure."""
     return f"{100.0 * share:.0f} %"
 
 
 def in_words(noise: NoiseEstimate) -> str:
-    """The estimate in words. Local, pure."""
+    """Format B_S with its confidence interval, or its lower bound if unresolved. Local, pure."""
     if not noise.resolved:
         return f"B_S is at least {noise.low:.0f}"
     return f"B_S {noise.b_s:.0f} [{noise.low:.0f}-{noise.high:.0f}]"
 
 
 def times_facts(b_s: float, times: StepTimes) -> Facts:
-    """The step times as numbers for batch_plan.jsonl. Local, pure."""
+    """Return the step time model and the optimal batch size as fields for batch_plan.jsonl.
+
+    Local, pure.
+    """
     return {
         "fixed_s": times.fixed_s,
         "per_sample_s": times.per_sample_s,
@@ -120,37 +136,42 @@ def weigh(
     batch: int,
     b_s: tuple[float, float, float],
     times: StepTimes,
-    rungs: Sequence[int],
+    sizes: Sequence[int],
     *,
     floor: float,
     least: float,
 ) -> tuple[int, float, str]:
-    """(the batch of `rungs` to take in place of `batch`, its gain, why). Local, pure.
+    """Select the candidate batch size with the best goodput, if its gain is significant.
+
+    Local, pure.
 
     Args:
-        batch: The present one.
-        b_s: Low end, best guess and high end of B_S.
-        times: Of a step.
-        rungs: Batches that may be taken, ascending.
-        floor: Smallest efficiency of a sample.
-        least: A gain worth a change.
+        batch: Current global batch size.
+        b_s: The (low, point, high) estimates of B_S.
+        times: The step time model.
+        sizes: Allowed batch sizes, ascending.
+        floor: Minimum statistical efficiency.
+        min_gain: Relative goodput gain that a change must exceed.
+
+    Returns:
+        The selected batch size, its relative goodput gain, and the reason as text.
     """
     low, point, high = b_s
-    smaller = [rung for rung in rungs if rung < batch]
+    smaller = [size for size in sizes if size < batch]
     if smaller and batch > floor_batch(high, floor):
         share = percent(efficiency(batch, point))
-        why = f"a sample brings {share} at {batch}, less than {percent(floor)}"
-        return smaller[-1], gain_of(smaller[-1], batch, point, times), why
-    most = max(floor_batch(point, floor), batch)
-    reach = [r for r in rungs if batch / 2 <= r <= 4 * batch and r <= most]
-    wanted = max(reach, key=lambda rung: goodput(rung, point, times), default=batch)
-    if wanted == batch:
-        return batch, 0.0, "nothing in reach is better"
-    tried = [r for r in rungs if batch < r <= wanted] or [wanted]
-    gains = {r: gain_of(r, batch, low if r > batch else high, times) for r in tried}
-    worth = [rung for rung in tried if gains[rung] > least]
-    if worth:
-        return worth[-1], gains[worth[-1]], f"gain {percent(gains[worth[-1]])}"
-    best = max(tried, key=lambda rung: gains[rung])
-    why = f"gain {percent(gains[best])} of {best} is below {percent(least)}"
-    return batch, gains[best], why
+        reason = f"efficiency is {share} at {batch}, less than {percent(floor)}"
+        return smaller[-1], gain_of(smaller[-1], batch, point, times), reason
+    limit = max(floor_batch(point, floor), batch)
+    nearby = [r for r in sizes if batch / 2 <= r <= 4 * batch and r <= limit]
+    target = max(nearby, key=lambda size: goodput(size, point, times), default=batch)
+    if target == batch:
+        return batch, 0.0, "no nearby batch size is better"
+    candidates = [r for r in sizes if batch < r <= target] or [target]
+    gains = {r: gain_of(r, batch, low if r > batch else high, times) for r in candidates}
+    worthwhile = [size for size in candidates if gains[size] > least]
+    if worthwhile:
+        return worthwhile[-1], gains[worthwhile[-1]], f"gain {percent(gains[worthwhile[-1]])}"
+    best = max(candidates, key=lambda size: gains[size])
+    reason = f"gain {percent(gains[best])} of {best} is below {percent(least)}"
+    return batch, gains[best], reason

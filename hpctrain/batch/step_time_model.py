@@ -1,16 +1,17 @@
-"""How long a step takes, as a straight line through what was measured: t(B) = fixed + per_sample B.
+"""Fit a linear model of the step time to measurements: t(B) = fixed + per_sample * B.
 
-Per batch size the median of the last steps stands for all of them, so a slow step here and there
-(the first one, a checkpoint, a neighbour on the node) does not count.
+Each batch size is represented by the median of its last steps, so an occasional slow step (the
+first one, a checkpoint, another job on the node) has no effect.
 
-Two batch sizes or more, the largest at least 1.5 times the smallest: weighted least squares through
-their medians; a size weighs as many steps as it has, halved for every 200 steps since its last. It
-is never forgotten: where the batch has long been the same, an old size alone tells the slope.
+With two or more batch sizes, the largest at least 1.5 times the smallest, the model is a weighted
+least-squares fit through their medians. A size's weight is its number of steps, halved for every
+200 steps since it was last used. The weight never reaches zero, because after a long time at one
+batch size only an old size determines the slope.
 
-One batch size, or a line that is not positive: per_sample = compute_s / B and fixed = step_s -
-compute_s of the latest size. That takes what a forward pass costs whatever its size for a cost per
-sample, so B_half = fixed / per_sample comes out too small rather than too large, and a policy grows
-too little rather than too much until it has seen a second size.
+With one batch size, or if the fit is not positive, per_sample = compute_s / B and fixed = step_s -
+compute_s of the latest size. This counts the fixed overhead of a forward pass as cost per sample
+and so underestimates B_half = fixed / per_sample. A policy therefore grows the batch too little
+rather than too much until it has seen a second size.
 """
 
 from __future__ import annotations
@@ -26,27 +27,29 @@ from hpctrain.batch.policy import StepTimes
 from hpctrain.state import Placed, State
 
 WINDOW = 16
-"""Steps of one batch size that are remembered."""
+"""Number of recent step times that are kept per batch size."""
 SIZES = 16
-"""Batch sizes that are remembered."""
+"""Number of distinct batch sizes whose step times are kept."""
 LEAST = 3
-"""Steps of a batch size before it counts: the median of three stands one outlier."""
+"""Number of steps needed before a batch size enters the fit; a median of three tolerates one
+outlier.
+"""
 SPREAD = 1.5
-"""Largest over smallest batch size, from which a slope is believed."""
+"""Minimum ratio of the largest to the smallest batch size for fitting a slope."""
 HALF_LIFE = 200
-"""Steps in which a size that no longer occurs loses half of its weight."""
+"""Number of steps after which an unused batch size has lost half of its weight in the fit."""
 FAINTEST = 1e-6
-"""What is left of the weight at least."""
+"""Lower limit of the factor by which an unused batch size's weight decays."""
 
 
 @dataclass
 class _Size:
-    """The last steps of one batch size."""
+    """The most recent step times measured at one batch size."""
 
     latest: int = 0
-    """Number of the last of them, counted over all sizes."""
+    """Index of the most recent step at this batch size, counted over all sizes."""
     rows: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    """(step_s, compute_s), oldest first."""
+    """The (step seconds, compute seconds) of the recent steps, oldest first."""
 
     @property
     def step_s(self) -> float:
@@ -58,22 +61,25 @@ class _Size:
 
 
 class TimesFit:
-    """Fits the line. All methods are local; what goes in is equal on all ranks, so is the line."""
+    """Fits the step time as a linear function of the batch size. Local.
+
+    Its inputs are identical on all ranks, so the fit is too.
+    """
 
     def __init__(self) -> None:
         self._sizes: dict[int, _Size] = {}
         self._added = 0
 
     def add(self, batch_global: int, step_s: float, compute_s: float) -> StepTimes | None:
-        """Take one step in. Local.
+        """Record the duration of one step and return the updated step time model. Local.
 
         Args:
-            batch_global: Samples it took, over all ranks.
-            step_s: Its seconds, averaged over ranks.
-            compute_s: Seconds of these in forward, backward and update, averaged over ranks.
+            batch_global: Global batch size of the step.
+            step_s: Its duration in seconds, averaged over ranks.
+            compute_s: The seconds spent in forward, backward and update, averaged over ranks.
 
         Returns:
-            The line, both numbers positive; None before there is one.
+            The model, with both coefficients positive; None while there are too few steps.
         """
         if batch_global < 1 or not (0.0 < compute_s < math.inf and 0.0 < step_s < math.inf):
             return self.times
@@ -88,18 +94,18 @@ class TimesFit:
 
     @property
     def times(self) -> StepTimes | None:
-        """The line through what was taken in; None before there is one. Local."""
-        ripe = {b: size for b, size in self._sizes.items() if len(size.rows) >= LEAST}
-        if not ripe:
+        """The step time model fitted to the recorded steps; None while there are too few. Local."""
+        timed = {b: size for b, size in self._sizes.items() if len(size.rows) >= LEAST}
+        if not timed:
             return None
-        line = self._line(ripe) if max(ripe) >= SPREAD * min(ripe) else None
+        line = self._line(timed) if max(timed) >= SPREAD * min(timed) else None
         if line is None:
-            latest, size = next(reversed(ripe.items()))
+            latest, size = next(reversed(timed.items()))
             line = StepTimes(size.step_s - size.compute_s, size.compute_s / latest, True)
         return line if line.fixed_s > 0.0 and line.per_sample_s > 0.0 else None
 
     def state(self) -> State:
-        """The steps remembered, one per row: batch, number of its size's last, both seconds."""
+        """Return the recorded steps as rows of (batch size, last step, step_s, compute_s)."""
         rows_N4 = torch.full((SIZES * WINDOW, 4), math.nan, dtype=torch.float64)
         rows = [
             (batch, size.latest, *row) for batch, size in self._sizes.items() for row in size.rows
@@ -109,7 +115,7 @@ class TimesFit:
         return State({"steps": Placed(rows_N4, resize="reset")}, {"added": self._added})
 
     def load_state(self, state: State) -> None:
-        """Go on from there. Local. At another number of ranks other times hold: starts afresh."""
+        """Restore the recorded step times; start empty if the world size changed. Local."""
         self._sizes, self._added = {}, int(state.counters.get("added") or 0)
         if "steps" not in state.tensors:
             return
@@ -119,17 +125,18 @@ class TimesFit:
                 size.rows.append((step_s, compute_s))
 
     def _weight(self, size: _Size) -> float:
+        """Return a batch size's weight in the fit: its number of steps, decayed by their age."""
         faded: float = 0.5 ** ((self._added - size.latest) / HALF_LIFE)
         return len(size.rows) * max(faded, FAINTEST)
 
-    def _line(self, ripe: dict[int, _Size]) -> StepTimes | None:
-        """Weighted least squares; None where the line is not positive."""
-        weights = {batch: self._weight(size) for batch, size in ripe.items()}
+    def _line(self, timed: dict[int, _Size]) -> StepTimes | None:
+        """Fit the step time by weighted least squares; None unless both terms are positive."""
+        weights = {batch: self._weight(size) for batch, size in timed.items()}
         total = sum(weights.values())
         mean_b = sum(w * b for b, w in weights.items()) / total
-        mean_s = sum(w * ripe[b].step_s for b, w in weights.items()) / total
-        spread = sum(w * (b - mean_b) ** 2 for b, w in weights.items())
-        rise = sum(w * (b - mean_b) * (ripe[b].step_s - mean_s) for b, w in weights.items())
-        slope = rise / spread
+        mean_s = sum(w * timed[b].step_s for b, w in weights.items()) / total
+        variance = sum(w * (b - mean_b) ** 2 for b, w in weights.items())
+        covariance = sum(w * (b - mean_b) * (timed[b].step_s - mean_s) for b, w in weights.items())
+        slope = covariance / variance
         line = StepTimes(mean_s - slope * mean_b, slope)
         return line if line.fixed_s > 0.0 and slope > 0.0 else None

@@ -1,4 +1,4 @@
-"""What the batch control makes of what ranks have measured and told."""
+"""The batch size controller's use of the ranks' measurements and all-reduced step times."""
 
 from __future__ import annotations
 
@@ -45,18 +45,23 @@ class Measured:
         return noise(self.b_s) if self.b_s else None
 
 
-def control(table: Any, measured: Measured | None = None, **more: Any) -> BatchControl:
-    parts = {"lr": LrConfig(base=0.1), "replicas": 1, "flat": None, "whole_set": lambda: 0.0} | more
+def control(table: Any, measured: Measured | None = None, **overrides: Any) -> BatchControl:
+    parts = {
+        "lr": LrConfig(base=0.1),
+        "replicas": 1,
+        "flat": None,
+        "whole_set": lambda: 0.0,
+    } | overrides
     return BatchControl(
         table, ranks=RANKS, measurement=cast(Any, measured or Measured()), **cast(Any, parts)
     )
 
 
 def holding(batch: int) -> BatchControl:
-    """One whose policy holds a batch and sees the times of steps."""
-    made = control(Goodput(batch_global=batch, batch_max=8 * batch), replicas=2)
-    made.next(Clock(10_000, 100_000, None))
-    return made
+    """Return a controller whose policy keeps one batch size and receives step times."""
+    controller = control(Goodput(batch_global=batch, batch_max=8 * batch), replicas=2)
+    controller.next(Clock(10_000, 100_000, None))
+    return controller
 
 
 def test_an_oracle_refuses_batch_normalisation_at_the_start():
@@ -65,14 +70,14 @@ def test_an_oracle_refuses_batch_normalisation_at_the_start():
         control(table, flat=FlatModel(nn.BatchNorm1d(2)))
 
 
-def test_all_ranks_decide_by_what_the_first_has_measured():
+def test_all_ranks_decide_by_the_measurements_of_rank_0():
     """Ranks with unequal numbers of threads round the length of a gradient differently."""
     table = NormTest(batch_global=32, batch_max=4096, check_every=1)
     lr = LrConfig(base=0.1, kind="adascale", reference_batch=32)
 
     def decided(comm):
-        made = control(table, Measured(1001.0 + comm.rank, comm), lr=lr)
-        return made.next(Clock(10_000, 100_000, None, step=1)).decision
+        controller = control(table, Measured(1001.0 + comm.rank, comm), lr=lr)
+        return controller.next(Clock(10_000, 100_000, None, step=1)).decision
 
     first, second = run_threads(2, decided)
     assert first == second
@@ -80,7 +85,7 @@ def test_all_ranks_decide_by_what_the_first_has_measured():
 
 
 def told(before: Sums, steps: int, samples: int, step_s: float, sync_s: float = 0.0) -> Sums:
-    """All ranks took so many more steps, with a total of so many more samples."""
+    """Return the reduced sums after all ranks took more steps with more samples."""
     return Sums(
         steps_timed=before.steps_timed + RANKS * steps,
         samples_timed=before.samples_timed + samples,
@@ -91,36 +96,36 @@ def told(before: Sums, steps: int, samples: int, step_s: float, sync_s: float = 
 
 
 def test_an_interval_with_a_short_last_batch_counts_as_the_decided_one():
-    made, sums = holding(64), Sums()
+    controller, sums = holding(64), Sums()
     for short in (0, 3, 40):
         sums = told(sums, 16, 16 * 64 - short, 0.15)
-        made.take_reduced(1, sums)
-    times = made._times.times
+        controller.take_reduced(1, sums)
+    times = controller._times.times
     assert times is not None
     assert (times.fixed_s, times.per_sample_s) == pytest.approx((0.05, 0.1 / 64))
 
 
-def test_rare_meetings_are_part_of_what_every_step_costs():
-    """Of 4 intervals one has a meeting of 3.2 s, which is 0.05 s for each of 64 steps."""
-    made, sums = holding(64), Sums()
+def test_rare_sync_rounds_are_amortized_into_the_step_time():
+    """One of 4 intervals has a sync round of 3.2 s, which is 0.05 s for each of 64 steps."""
+    controller, sums = holding(64), Sums()
     for turn in range(8):
         sums = told(sums, 16, 16 * 64, 0.15, sync_s=3.2 if turn % 4 == 3 else 0.0)
-        made.take_reduced(1, sums)
-    times = made._times.times
+        controller.take_reduced(1, sums)
+    times = controller._times.times
     assert times is not None
     fixed_s = times.fixed_s
     assert 0.05 + 0.02 < fixed_s < 0.05 + 0.06
 
 
-def resumed(first: BatchControl, table: Any, **more: Any) -> BatchControl:
-    """Another start, with other settings."""
-    again = control(table, Measured(1001.0), **more)
+def resumed(first: BatchControl, table: Any, **overrides: Any) -> BatchControl:
+    """Return a controller resumed from `first` with a different configuration."""
+    again = control(table, Measured(1001.0), **overrides)
     again.load_state(first.state())
     return again
 
 
 def test_other_settings_hold_from_the_first_step_after_a_resume():
-    """Not only from the next look."""
+    """The change does not wait for the next check."""
     table = NormTest(batch_global=32, batch_max=1024, check_every=100)
     first, clock = control(table, Measured(1001.0)), Clock(10**6, 10**7, None, step=100)
     assert first.next(clock).decision.batch_global > 64
@@ -133,7 +138,7 @@ def test_other_settings_hold_from_the_first_step_after_a_resume():
 
 
 class Own:
-    """A policy of one's own: it keeps its batch, and says what diversity it sees."""
+    """A custom policy that keeps its batch size and reports the diversity that it receives."""
 
     def __init__(self, table: Any) -> None:
         self.batch = table.batch_global
@@ -160,7 +165,7 @@ TABLES = [
 
 
 @pytest.mark.parametrize("after", TABLES, ids=lambda table: type(table).__name__)
-def test_a_run_goes_on_with_another_policy(after):
+def test_a_run_resumes_with_another_policy(after):
     flat, clock = FlatModel(nn.Linear(2, 2)), Clock(10**6, 10**7, None, step=7)
     for before in TABLES:
         first = control(before, flat=flat)
@@ -183,16 +188,16 @@ def test_the_diversity_of_the_last_epoch_is_known_after_a_resume():
 
 
 @pytest.mark.parametrize("every", [1, 16])
-def test_goodput_hears_what_a_trial_took(every):
-    """Replicas tell each other what steps take every 16 steps, 16 steps late.
+def test_goodput_waits_for_the_delayed_times_of_a_trial(every):
+    """Replicas all-reduce their step times every 16 steps, and get the result 16 steps late.
 
     A step takes 11 ms and 0.1 ms for each sample, all but 1 ms of it computing.
     """
     table = Goodput(batch_global=32, batch_max=4096)
-    made, clock = control(table, Measured(1001.0), replicas=4), Clock(10**7, 10**8, None)
+    controller, clock = control(table, Measured(1001.0), replicas=4), Clock(10**7, 10**8, None)
     sums = [Sums(), Sums()]
     for _ in range(300):
-        batch = made.next(clock).decision.batch_global
+        batch = controller.next(clock).decision.batch_global
         clock.advance(batch, batch // RANKS)
         step_s = 0.011 + 1e-4 * batch
         sums.append(
@@ -206,5 +211,5 @@ def test_goodput_hears_what_a_trial_took(every):
             )
         )
         if clock.step % every == 0 and clock.step > every:
-            made.take_reduced(clock.step, sums[-every])
+            controller.take_reduced(clock.step, sums[-every])
     assert batch == 256  # B* = 332

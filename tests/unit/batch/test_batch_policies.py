@@ -1,4 +1,4 @@
-"""Batch policies: bounds for any sequence of measurements, published rules, tables."""
+"""Batch size policies: bounds for any measurements, the published rules, and configuration."""
 
 from __future__ import annotations
 
@@ -101,14 +101,14 @@ def test_bounds_hold_for_any_sequence_and_equal_input_gives_equal_decisions(
 @given(bounds=BOUNDS, sequence=SEQUENCE, cut=st.integers(0, 25))
 def test_a_restored_policy_decides_as_if_never_stopped(table, bounds, sequence, cut):
     config = table(**bounds)
-    whole = list(played(config.build(), sequence))
+    uninterrupted = list(played(config.build(), sequence))
     policy, step, samples = config.build(), 0, 0
     for index, (steps, measured, line, latest, diversity) in enumerate(sequence):
         if index == cut:
             policy = restored(config, policy)
         step, samples = step + steps, samples + 137 * steps
         known = {"noise": measured, "times": line, "latest": latest, "epoch_diversity": diversity}
-        assert policy.decide(seen(step, samples=samples, **known)) == whole[index]
+        assert policy.decide(seen(step, samples=samples, **known)) == uninterrupted[index]
 
 
 def test_a_restored_policy_stays_within_lower_bounds():
@@ -138,11 +138,13 @@ def test_fixed_batch_never_changes():
 def test_adabatch_doubles_every_twenty_epochs_up_to_its_largest():
     table = AdaBatch(batch_global=128, batch_max=600)
     policy = table.build()
-    told = [policy.decide(seen(0, samples=epoch * N)) for epoch in range(100)]
-    assert [d.batch_global for d in told[::20]] == [128, 256, 512, 600, 600]
-    assert [d.gain for d in told[::20]] == pytest.approx([1.0, 0.75, 0.75**2, 0.75**3, 0.75**3])
-    assert [d.batch_global for d in told[19:21]] == [128, 256]
-    reasons = [(epoch, d.reason) for epoch, d in enumerate(told) if d.reason]
+    decisions = [policy.decide(seen(0, samples=epoch * N)) for epoch in range(100)]
+    assert [d.batch_global for d in decisions[::20]] == [128, 256, 512, 600, 600]
+    assert [d.gain for d in decisions[::20]] == pytest.approx(
+        [1.0, 0.75, 0.75**2, 0.75**3, 0.75**3]
+    )
+    assert [d.batch_global for d in decisions[19:21]] == [128, 256]
+    reasons = [(epoch, d.reason) for epoch, d in enumerate(decisions) if d.reason]
     assert reasons[0] == (20, "128 -> 256: growth 1, every 20 epochs")
     assert [epoch for epoch, _ in reasons] == [20, 40, 60]
 
@@ -167,13 +169,13 @@ def dived(table, diversities):
 
 def test_divebatch_takes_delta_times_the_diversity_and_never_shrinks():
     table = DiveBatch(batch_global=128, batch_max=2048, delta=0.1, resize_every=1)
-    told = dived(table, [3000.0, 1000.0, 4567.9, 1e9, 5.0])
-    assert [d.batch_global for d in told] == [128, 300, 300, 456, 2048, 2048]
-    assert {d.gain for d in told} == {1.0}
-    assert [d.reason.split(":")[0] for d in told] == [
+    decisions = dived(table, [3000.0, 1000.0, 4567.9, 1e9, 5.0])
+    assert [d.batch_global for d in decisions] == [128, 300, 300, 456, 2048, 2048]
+    assert {d.gain for d in decisions} == {1.0}
+    assert [d.reason.split(":")[0] for d in decisions] == [
         "", "128 -> 300", "kept 300", "300 -> 456", "456 -> 2048", "",
     ]  # fmt: skip
-    json.dumps([d.facts for d in told], allow_nan=False)
+    json.dumps([d.facts for d in decisions], allow_nan=False)
 
 
 @pytest.mark.parametrize("odd", [math.nan, math.inf])
@@ -182,19 +184,19 @@ def test_divebatch_jumps_to_its_largest_where_diversity_is_not_finite(odd):
     assert dived(table, [odd])[1].batch_global == 2048
 
 
-def test_divebatch_resizes_every_twenty_epochs_and_says_which_it_measures():
+def test_divebatch_measures_and_resizes_every_twenty_epochs():
     table = DiveBatch(batch_global=128, batch_max=2048, rescale_lr=True)
-    told = dived(table, [10.0 * epoch for epoch in range(1, 65)])
-    changes = {epoch: d for epoch, d in enumerate(told) if d.reason}
+    decisions = dived(table, [10.0 * epoch for epoch in range(1, 65)])
+    changes = {epoch: d for epoch, d in enumerate(decisions) if d.reason}
     assert list(changes) == [20, 40, 60]
     assert [epoch for epoch in range(64) if table.measures(epoch, 64)] == [19, 39, 59]
-    assert [d.batch_global for d in told[::20]] == [128, 128, 128, 128]
+    assert [d.batch_global for d in decisions[::20]] == [128, 128, 128, 128]
     grown = dived(DiveBatch(batch_global=128, batch_max=2048, delta=1, rescale_lr=True),
                   [600.0] * 20)  # fmt: skip
     assert (grown[20].batch_global, grown[20].gain) == (600, 600 / 128)
 
 
-def test_divebatch_asks_once_per_epoch_and_tells_where_nothing_was_measured():
+def test_divebatch_decides_once_per_epoch_and_reports_a_missing_measurement():
     policy = DiveBatch(batch_global=128, batch_max=2048, resize_every=1, delta=1).build()
     assert "was not measured" in policy.decide(seen(0, samples=N)).reason
     late = policy.decide(seen(0, samples=N + 128, epoch_diversity=500.0))
@@ -242,7 +244,7 @@ def test_normtest_of_one_step_takes_byrds_next_size():
     assert policy.decide(seen(40, latest=sums(30.0, 0.0))).batch_global == 4096
 
 
-def test_normtest_may_shrink_where_it_is_told_to():
+def test_normtest_shrinks_with_may_shrink():
     table = NormTest(batch_global=128, batch_min=16, batch_max=4096, variant="ddp", may_shrink=True)
     policy = table.build()
     assert policy.decide(seen(10, latest=sums(10.0, 1.0))).batch_global == 40
@@ -266,7 +268,7 @@ def test_normtest_grows_where_the_gradient_is_not_resolved():
 
 
 @pytest.mark.parametrize("target", [0.5, 0.75])
-def test_cosine_settles_where_two_halves_agree_as_told(target):
+def test_cosine_settles_at_the_target_similarity(target):
     table = Cosine(batch_global=32, batch_min=8, batch_max=10**6, target=target)
     policy, b_simple = table.build(), 300.0
     for step in range(10, 2000, 10):
@@ -276,7 +278,7 @@ def test_cosine_settles_where_two_halves_agree_as_told(target):
     assert decision.facts["cosine"] == pytest.approx(target, abs=0.05)
 
 
-def test_cosine_moves_by_its_factors_at_every_look():
+def test_cosine_moves_by_its_factors_at_every_check():
     policy = Cosine(batch_global=100, batch_min=8, batch_max=200).build()
     assert policy.decide(seen(5, noise=noise(1e4))).reason == ""
     assert policy.decide(seen(10, noise=noise(1e4))).batch_global == 110
@@ -315,13 +317,13 @@ def test_cosine_moves_by_its_factors_at_every_look():
         ({"kind": "nothing"}, "fixed"),
     ],
 )
-def test_impossible_tables_are_refused(table, message):
+def test_invalid_configurations_are_rejected(table, message):
     with pytest.raises(ValidationError) as caught:
         TABLES.validate_python(table)
     assert message in str(caught.value)
 
 
-def test_a_table_without_kind_is_fixed():
+def test_the_default_policy_is_fixed():
     assert TABLES.validate_python({"batch_global": 5}) == Fixed(batch_global=5)
 
 

@@ -1,4 +1,4 @@
-"""A recorded plan is followed exactly, and what is no plan is refused."""
+"""A recorded batch plan is replayed exactly, and an invalid plan is rejected."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def plan_of(path, lines):
 
 
 def test_replay_follows_recorded_decisions_exactly(tmp_path):
-    policy, lines, taken, samples = wide().build(), [], [], 0
+    policy, lines, replayed, samples = wide().build(), [], [], 0
     for step in range(300):
         b_s = 40.0 * 1.05 ** (step % 150)
         decision = policy.decide(
@@ -33,14 +33,14 @@ def test_replay_follows_recorded_decisions_exactly(tmp_path):
                 {"samples": samples, "batch_global": decision.batch_global, "lr_gain": gain}
                 | {"reason": decision.reason, "facts": decision.facts}
             )
-        taken.append((samples, decision.batch_global, gain))
+        replayed.append((samples, decision.batch_global, gain))
         samples += decision.batch_global
-    assert len({batch for _, batch, _ in taken}) > 3
+    assert len({batch for _, batch, _ in replayed}) > 3
     (tmp_path / "run").mkdir()
     plan_of(tmp_path / "run" / "batch_plan.jsonl", lines)
     table = Replay(plan=str(tmp_path / "run"), batch_global=128)
     replay = table.build()
-    for step, (samples, batch, gain) in enumerate(taken):
+    for step, (samples, batch, gain) in enumerate(replayed):
         if step == 150:
             replay = restored(table, replay)
         decision = replay.decide(seen(step, samples=samples))
@@ -71,7 +71,7 @@ GOOD = {"samples": 0, "batch_global": 128, "lr_gain": 1.0}
         ([GOOD, [1]], [":2"]),
     ],
 )
-def test_what_is_no_plan_is_refused_with_its_line(tmp_path, lines, parts):
+def test_an_invalid_plan_is_rejected_with_its_line_number(tmp_path, lines, parts):
     table = plan_of(tmp_path / "plan.jsonl", lines)
     with pytest.raises(ConfigError) as caught:
         table.build()
@@ -79,6 +79,6 @@ def test_what_is_no_plan_is_refused_with_its_line(tmp_path, lines, parts):
         assert part in str(caught.value), str(caught.value)
 
 
-def test_a_missing_plan_is_told(tmp_path):
+def test_a_missing_plan_is_reported(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read"):
         Replay(plan=str(tmp_path)).build()

@@ -1,4 +1,4 @@
-"""Runs with node-hours to spend end when these are used, with their step size down."""
+"""Runs with a node-hour budget end when it is spent, with the learning rate decayed."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ BUDGET_S = 200 * HOUR_S
 
 
 def finished(seed, batch=512):
-    """A run on a simulated cluster: part of the budget that it took, last height, its jobs.
+    """Simulate a run on a cluster; return the budget fraction used, last LR factor and jobs.
 
     Each job has another number of nodes, another speed that drifts, hiccups, a start-up, a time
     limit, and an hour at which it is killed. Each saves every 10 minutes, and evaluates.
     """
     rng = np.random.default_rng(seed)
     sample_s, every = rng.uniform(0.1, 1.0), int(rng.integers(50, 500)) * batch
-    kept, starts, now_s, samples = {}, [], 0.0, 0
+    saved, starts, now_s, samples = {}, [], 0.0, 0
     while len(starts) < 99:
         nodes = int(rng.integers(1, 17))
         speed_s = sample_s * np.exp(rng.normal(0, 0.15)) * (1 + 0.02 * nodes) / nodes
@@ -42,23 +42,23 @@ def finished(seed, batch=512):
         job = Start(str(len(starts)), nodes, now_s, now_s)
         used_s = node_seconds_of(starts)
         spending = Spending(BUDGET_S, 0.2, 0.0)
-        spending.load(kept)
+        spending.load(saved)
         at_s = saved_s = rng.uniform(30, 600)
         done = stops = False
-        here = samples
+        current = samples
         for step_s in step_S:
-            spending.look(here, batch, used_s + nodes * at_s)
-            height = spending.course.at(here, 0.0)
-            here, at_s = here + batch, at_s + step_s
-            done = here >= (spending.course.end or np.inf)
+            spending.look(current, batch, used_s + nodes * at_s)
+            height = spending.course.at(current, 0.0)
+            current, at_s = current + batch, at_s + step_s
+            done = current >= (spending.course.end or np.inf)
             stops = at_s > limit_s - 300
             if done or at_s > killed_s:
                 break
-            if here % every == 0:
-                spending.evaluates(here)
+            if current % every == 0:
+                spending.evaluates(current)
                 at_s += evaluation_s
             if stops or at_s > saved_s + 600:
-                kept, samples, saved_s = spending.counters(), here, at_s
+                saved, samples, saved_s = spending.counters(), current, at_s
             if stops:
                 break
         at_s += 60 + evaluation_s if done else 30 * stops
@@ -76,12 +76,12 @@ def test_runs_end_with_their_budget_whatever_happens_to_their_jobs():
     assert sum(jobs for *_, jobs in runs) > 150, "most of them in several jobs"
 
 
-def tables(**more):
+def tables(**overrides):
     return {
         "data": {"kind": "digits"}, "model": {"kind": "logistic"}, "lr": {"base": 0.1},
         "evaluate": {"every_epochs": 5}, "record": {"progress": "none", "every_steps": 1},
         "train": {"budget": "0.025 node-hours"},
-    } | more  # fmt: skip
+    } | overrides  # fmt: skip
 
 
 @pytest.fixture
@@ -119,34 +119,34 @@ def lrs(folder):
     return [line["lr"] for line in lines(folder) if line["kind"] == "step"]
 
 
-def test_a_run_goes_on_until_its_budget_is_used_and_can_be_replayed(tmp_path, train):
+def test_a_run_continues_until_its_budget_is_used_and_can_be_replayed(tmp_path, train):
     run, again, model = tmp_path / "run", tmp_path / "again", "model.safetensors"
     assert not train(run, tables(), 25).complete
-    assert not train(run, tables(), 42).complete, "while the step size falls"
+    assert not train(run, tables(), 42).complete, "while the learning rate decays"
     outcome = train(run, tables())
     assert outcome.complete
     assert outcome.step == pytest.approx(90 - 3 * 5, abs=2)
-    taken = lrs(run)
-    assert taken[:60] == 60 * [0.1]
-    assert taken[60:] == sorted(taken[60:], reverse=True)
-    assert taken[-1] < 0.015
+    rates = lrs(run)
+    assert rates[:60] == 60 * [0.1]
+    assert rates[60:] == sorted(rates[60:], reverse=True)
+    assert rates[-1] < 0.015
     assert train(run, tables()).step == outcome.step, "nothing is left"
 
     replay = {"kind": "replay", "plan": str(run), "batch_global": 128}
     assert not train(again, tables(batch=replay), 68).complete
     assert train(again, tables(batch=replay)).step == outcome.step
-    assert lrs(again) == taken
+    assert lrs(again) == rates
     assert (again / model).read_bytes() == (run / model).read_bytes()
 
 
-def test_a_complete_run_goes_on_with_a_larger_budget(tmp_path, train):
+def test_a_complete_run_resumes_with_a_larger_budget(tmp_path, train):
     first = train(tmp_path, tables())
     second = train(tmp_path, tables(train={"budget": "0.05 node-hours"}))
     assert second.step == pytest.approx(2 * first.step, abs=2)
-    taken = lrs(tmp_path)
-    assert taken[first.step - 1] < 0.015
-    assert taken[first.step] == 0.1
-    assert taken[-1] < 0.015
+    rates = lrs(tmp_path)
+    assert rates[first.step - 1] < 0.015
+    assert rates[first.step] == 0.1
+    assert rates[-1] < 0.015
 
 
 @pytest.mark.parametrize(
@@ -159,14 +159,14 @@ def test_a_complete_run_goes_on_with_a_larger_budget(tmp_path, train):
         ({"lr": {"base": 1.0, "schedule": "cosine"}}, ["cosine", "train.budget", '= "wsd"']),
     ],
 )
-def test_what_does_not_go_with_a_budget_is_answered(tree, parts):
+def test_settings_incompatible_with_a_budget_are_rejected(tree, parts):
     with pytest.raises(ConfigError) as caught:
         from_mapping(tables(**tree))
     for part in parts:
         assert part in str(caught.value)
 
 
-def test_jobs_count_from_their_beginning_to_their_last_sign_of_life():
+def test_jobs_are_charged_from_their_start_to_their_last_heartbeat():
     first = Start("7", 4, 1000.0, 1600.0)
     assert node_seconds_of([first]) == 4 * 600
     again = replace(first, began_s=1001.0, seen_s=2000.0)  # in the same allocation
@@ -176,13 +176,13 @@ def test_jobs_count_from_their_beginning_to_their_last_sign_of_life():
     assert node_seconds_of([replace(first, job=""), replace(requeued, job="")]) == 2600
 
 
-def test_a_job_script_says_what_the_job_costs():
+def test_a_job_script_passes_on_what_the_job_costs():
     job = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "2"}
-    told = this_job(50.0, 2, job | {ALLOCATION: "7 3 20"})
-    assert (told.job, told.nodes, told.began_s) == ("7", 3, 20.0)
+    environment = this_job(50.0, 2, job | {ALLOCATION: "7 3 20"})
+    assert (environment.job, environment.nodes, environment.began_s) == ("7", 3, 20.0)
     for other in ("", "6 3 20", "7 x 20", "7 3"):  # such as that of a job around this one
-        found = this_job(50.0, 2, job | {ALLOCATION: other})
-        assert (found.job, found.nodes, found.began_s) == ("7", 2, 50.0)
+        result = this_job(50.0, 2, job | {ALLOCATION: other})
+        assert (result.job, result.nodes, result.began_s) == ("7", 2, 50.0)
     assert this_job(50.0, 2, {}).job == ""
 
 

@@ -1,4 +1,4 @@
-"""Goodput: what a batch is worth, what the policy decides, a whole run on a model problem."""
+"""The goodput formulas, the policy's decisions, and a full run on a model problem."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_the_floor_batch_has_the_efficiency_of_the_floor(b_s, floor):
     assert efficiency(floor_batch(b_s, floor), b_s) == pytest.approx(floor)
 
 
-def test_rungs_are_powers_of_two_of_the_start_within_the_bounds():
+def test_candidate_sizes_are_powers_of_two_of_the_start_within_the_bounds():
     assert ladder(Goodput(batch_global=96, batch_max=1000)) == [96, 192, 384, 768]
     assert ladder(Goodput(batch_global=96, batch_min=10, batch_max=96)) == [12, 24, 48, 96]
     assert ladder(Goodput(batch_global=5, batch_min=1, batch_max=10)) == [5, 10]
@@ -75,22 +75,22 @@ def wide(**keys):
     return Goodput(batch_global=128, batch_min=8, batch_max=4096, **keys)
 
 
-def test_goodput_looks_at_once_at_the_first_resolved_estimate():
+def test_goodput_checks_at_once_at_the_first_resolved_estimate():
     policy = wide().build()
     assert policy.decide(seen(0)).reason == ""
     assert policy.decide(seen(3, noise=noise(2000), times=None)).reason == ""
     assert policy.decide(seen(4, noise=noise(2000), times=times(500))).batch_global == 512
 
 
-def test_goodput_tells_what_is_not_known_when_it_looks():
+def test_goodput_reports_which_measurement_is_missing():
     policy = wide().build()
     assert policy.decide(seen(10)).reason == "kept 128: the gradient noise is not known yet"
-    kept = policy.decide(seen(20, noise=noise(2000)))
-    assert kept.reason == "kept 128: the times of a step are not known yet"
-    assert kept.facts["b_s"] == 2000
+    decision = policy.decide(seen(20, noise=noise(2000)))
+    assert decision.reason == "kept 128: the times of a step are not known yet"
+    assert decision.facts["b_s"] == 2000
 
 
-def test_goodput_reaches_the_best_rung_in_steps_of_four_and_two():
+def test_goodput_reaches_the_best_size_in_steps_of_four_and_two():
     policy = wide().build()
     grown, b_s, line = [], 5001.0, times(800)
     for step in range(1, 100):
@@ -118,15 +118,15 @@ def test_goodput_grows_by_a_lower_bound_and_does_not_shrink_by_one():
 
 def test_goodput_keeps_where_the_low_end_gives_too_little():
     policy = wide().build()
-    kept = policy.decide(seen(5, noise=noise(700, low=150, high=5000), times=times(100)))
-    assert kept.batch_global == 128
-    assert kept.reason.startswith("kept 128: gain ")
-    assert "is below 5 %" in kept.reason
-    assert kept.facts["action"] == "keep"
-    assert kept.facts["gain"] < 0.05
+    decision = policy.decide(seen(5, noise=noise(700, low=150, high=5000), times=times(100)))
+    assert decision.batch_global == 128
+    assert decision.reason.startswith("kept 128: gain ")
+    assert "is below 5 %" in decision.reason
+    assert decision.facts["action"] == "keep"
+    assert decision.facts["gain"] < 0.05
 
 
-def test_goodput_takes_the_next_smaller_rung_where_the_largest_does_not_pass():
+def test_goodput_takes_the_next_smaller_size_if_the_largest_does_not_pass():
     line = times(1000)
     estimate = noise(4000, low=150, high=9000)
     decision = wide(efficiency_floor=0.1).build().decide(seen(5, noise=estimate, times=line))
@@ -161,11 +161,11 @@ def test_goodput_tries_twice_the_batch_once_where_one_size_was_timed(cool_down):
         assert policy.decide(seen(step, noise=estimate, times=times(20))).batch_global == 256
     back = policy.decide(seen(30, noise=estimate, times=times(20)))
     assert (back.batch_global, back.facts["action"]) == (128, "shrink")
-    assert back.reason.startswith("256 -> 128: nothing in reach is better")
+    assert back.reason.startswith("256 -> 128: no nearby batch size is better")
     assert policy.decide(seen(60, noise=estimate, times=one_size(20))).batch_global == 128
 
 
-def test_goodput_goes_on_from_a_trial_that_showed_more():
+def test_goodput_grows_further_after_a_successful_trial():
     policy, estimate = wide().build(), noise(5001)
     policy.decide(seen(10, noise=estimate, times=one_size(2)))
     assert policy.decide(seen(30, noise=estimate, times=times(800))).batch_global == 512  # 4 x 128
@@ -176,8 +176,8 @@ def test_goodput_grows_without_a_trial_and_tries_within_its_bounds():
     assert (grown.batch_global, grown.facts["action"]) == (512, "grow")
     narrow = Goodput(batch_global=128, batch_max=255).build()
     assert narrow.decide(seen(10, noise=noise(1000), times=one_size(2))).batch_global == 128
-    kept = wide(efficiency_floor=0.9).build()
-    assert kept.decide(seen(10, noise=noise(1000), times=one_size(2))).batch_global == 128
+    decision = wide(efficiency_floor=0.9).build()
+    assert decision.decide(seen(10, noise=noise(1000), times=one_size(2))).batch_global == 128
 
 
 def test_goodput_finds_the_slope_that_one_size_hides():

@@ -1,4 +1,4 @@
-"""The step size on the sample clock, and the fixed batch."""
+"""Learning rate warm-up, decay schedules and scaling with the batch size."""
 
 import math
 
@@ -23,7 +23,7 @@ def test_constant_is_base_everywhere():
     assert {lr({"base": 0.3}, s) for s in (0, 1, 5000, TOTAL - 1, TOTAL)} == {0.3}
 
 
-def test_warmup_reaches_base_with_the_steps_own_samples():
+def test_warmup_counts_the_samples_of_the_current_step():
     config = {"base": 0.4, "warmup_epochs": 0.5}
     assert lr(config, 0) == pytest.approx(0.4 * 50 / 500)
     assert lr(config, 200) == pytest.approx(0.4 * 250 / 500)
@@ -31,9 +31,9 @@ def test_warmup_reaches_base_with_the_steps_own_samples():
     assert lr({"base": 0.4, "warmup_samples": 500}, 200) == lr(config, 200)
 
 
-def test_a_step_size_may_fall_at_the_end_only():
+def test_wsd_decays_only_at_the_end():
     config = LrConfig(base=2.0, schedule="wsd", decay_fraction=0.25, final_fraction=0.5)
-    at = [config.lr_at(seen, 1000, 100, 10) for seen in (0, 500, 750, 875, 1000, 1200)]
+    at = [config.lr_at(samples, 1000, 100, 10) for samples in (0, 500, 750, 875, 1000, 1200)]
     assert at == pytest.approx([2.0, 2.0, 2.0, 1.5, 1.0, 1.0])
 
 
@@ -54,7 +54,7 @@ def test_one_cycle_equals_torchs():
     peer = torch.optim.lr_scheduler.OneCycleLR(optimizer, 2.0, total_steps=201)
     config = LrConfig(base=2.0, schedule="onecycle", final_fraction=4e-6)
     for step in range(201):
-        # torch's last step, not the one after it, has the least step size.
+        # torch's last step, not the one after it, has the smallest learning rate.
         at = config.lr_at(50 * step, 200 * 50, N, 50)
         assert at == pytest.approx(peer.get_last_lr()[0], rel=0.02, abs=1e-3), step
         optimizer.step()
@@ -65,9 +65,9 @@ def halves(epoch, epochs):
     return 0.5 ** int(epoch) if epochs == 10 else -1.0
 
 
-def test_a_schedule_of_ones_own():
+def test_a_custom_schedule_function():
     config = {"base": 2.0, "schedule": f"{__name__}:halves"}
-    assert [lr(config, seen) for seen in (0, 999, 1000, 2500)] == [2.0, 2.0, 1.0, 0.5]
+    assert [lr(config, samples) for samples in (0, 999, 1000, 2500)] == [2.0, 2.0, 1.0, 0.5]
     with pytest.raises(ConfigError, match="returned -1.0 for epoch 0 of 1; it must"):
         LrConfig(**config).lr_at(0, N, N, 50)
 
@@ -105,7 +105,7 @@ def test_adascales_gain_at_its_ends():
 
 
 def test_adascale_takes_a_short_last_batch_in_proportion():
-    """One gain for all steps between two looks, whatever samples they find left."""
+    """One gain applies to all steps between two checks, however many samples they have."""
     config = {"kind": "adascale", "base": 0.1, "reference_batch": 32}
     assert lr(config, 5000, batch=64) == pytest.approx(0.2)
     assert lr(config, 5000, batch=8) == pytest.approx(0.025)
@@ -124,8 +124,8 @@ def test_a_gain_multiplies_every_kind(kind):
 
 def test_stichs_rule_saturates_with_the_batch_and_counts_a_delay_twice():
     table = LrConfig(kind="stich", base=0.3, reference_batch=1, critical_batch=31.0)
-    found = [table.lr_at(0, TOTAL, N, batch, delay=delay) for batch, delay in ((1, 0), (31, 0))]
-    assert found == pytest.approx([0.3, 0.3 * 32 / 2])
+    result = [table.lr_at(0, TOTAL, N, batch, delay=delay) for batch, delay in ((1, 0), (31, 0))]
+    assert result == pytest.approx([0.3, 0.3 * 32 / 2])
     assert table.lr_at(0, TOTAL, N, 31, delay=15) == pytest.approx(0.3)
 
 
@@ -158,7 +158,7 @@ def test_rises_in_warmup_then_never_rises_and_stays_in_range(config, batch, s1, 
 
 @given(CONFIGS, st.integers(1, 400), st.integers(0, TOTAL - 1))
 def test_is_continuous_in_the_clock(config, batch, samples_seen):
-    """One sample moves the step size by no more than the steepest slope of any part."""
+    """One sample changes the learning rate by no more than the steepest slope of any part."""
     warmup = config["warmup_epochs"] * N
     slope = 1 / max(warmup, batch) + math.pi / 2 / max(TOTAL - warmup, 1)
     change = lr(config, samples_seen + 1, batch) - lr(config, samples_seen, batch)
@@ -192,11 +192,11 @@ def test_scaling_is_a_power_law(batch, reference, kind):
         {"base": 0.1, "schedule": "cosine", "decay_fraction": 0.5},
     ],
 )
-def test_impossible_tables_are_refused(table):
+def test_invalid_configurations_are_rejected(table):
     with pytest.raises(ValidationError):
         LrConfig(**table)
 
 
-def test_a_validated_table_survives_dumping():
+def test_a_validated_config_survives_dumping():
     config = LrConfig(base=0.1, schedule="cosine", warmup_epochs=1.0)
     assert LrConfig(**config.model_dump(exclude_none=True)) == config

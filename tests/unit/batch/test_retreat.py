@@ -1,4 +1,4 @@
-"""When a growth of the batch is taken back."""
+"""Rolling back a batch size increase that harms training."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def grown() -> Retreat:
     return retreat
 
 
-def test_noise_below_what_the_growth_went_by():
+def test_a_drop_of_the_noise_scale_is_detected():
     retreat = grown()
     assert not retreat.sank(201.0)
     assert retreat.sank(199.0)
@@ -29,7 +29,7 @@ def test_noise_below_what_the_growth_went_by():
     assert not Retreat().sank(0.0)
 
 
-def test_a_batch_is_barred_until_many_more_samples():
+def test_a_batch_size_is_blocked_for_the_backoff_period():
     retreat = grown()
     retreat.take_back(512, 1000)
     assert retreat.allows(256, 1000)
@@ -43,7 +43,7 @@ def test_a_batch_is_barred_until_many_more_samples():
 
 
 @pytest.mark.parametrize(("rise", "rose"), [(0.0, False), (-0.5, False), (0.5, True)])
-def test_loss_that_rose_by_more_than_its_noise(rise, rose):
+def test_a_significant_rise_of_the_loss_is_detected(rise, rose):
     random = np.random.default_rng(5)
     before = 1.0 + 0.1 * random.standard_normal(EARLIER)
     after = 1.0 + rise + 0.1 * random.standard_normal(RECENT)
@@ -54,7 +54,7 @@ def test_loss_that_rose_by_more_than_its_noise(rise, rose):
 
 
 def test_loss_falls_by_chance_at_most_seldom():
-    """At a constant mean over 1,000 looks."""
+    """The mean loss is constant over 1,000 checks."""
     random = np.random.default_rng(6)
     losses = list(enumerate(1.0 + 0.1 * random.standard_normal(10_064), start=1))
     rises = [grown().rose(losses[at : at + 64], 500) for at in range(0, 10_000, 10)]
@@ -69,34 +69,34 @@ def test_state_round_trip():
     assert again == retreat
 
 
-def test_goodput_goes_back_bars_the_batch_and_tries_it_again():
+def test_goodput_rolls_back_blocks_the_size_and_retries_it():
     """Noise that a batch above 128 destroys: it stays at 128 but for one try per four-fold."""
     policy = Goodput(batch_global=32, batch_max=1024, check_every=1).build()
     times = StepTimes(fixed_s=0.1, per_sample_s=1e-4)
-    taken, samples = [], 0
+    batches, samples = [], 0
     for step in range(1, 2000):
         batch = policy.batch
         b_s = 500.0 if batch <= 128 else 20.0
         noise = NoiseEstimate(b_s, b_s / 1.3, b_s * 1.3, True, b_s, 1.0, 100)
         policy.decide(Seen(step, samples, samples / 1e4, 10_000, 4, noise, times=times))
         samples += policy.batch
-        taken.append(policy.batch)
-    assert taken.count(128) > 0.97 * len(taken)
-    tries = sum(b > 128 >= a for a, b in zip(taken, taken[1:], strict=False))
+        batches.append(policy.batch)
+    assert batches.count(128) > 0.97 * len(batches)
+    tries = sum(b > 128 >= a for a, b in zip(batches, batches[1:], strict=False))
     assert 2 <= tries <= 8
     assert MENDING < 2000
 
 
-def test_goodput_does_not_go_back_below_a_raised_minimum():
-    """A run that grew from 32 goes on with 64 ranks, which cannot share 32 samples."""
+def test_goodput_does_not_roll_back_below_a_raised_minimum():
+    """A run that grew from 32 resumes with 64 ranks, which cannot share 32 samples."""
     policy, line = Goodput(batch_global=32, batch_max=2048).build(), times(800)
     for step in (5, 15, 25):
         policy.decide(seen(step, noise=noise(3000), times=line))
     again = Goodput(batch_global=64, batch_max=2048).build()
     again.load_state(policy.state())
-    taken = [
+    batches = [
         again.decide(seen(35 + 40 * at, noise=noise(b_s), times=line)).batch_global
         for at, b_s in enumerate([3000, 100, 20, 10])
     ]
-    assert taken[0] == 2048
-    assert min(taken) == 64
+    assert batches[0] == 2048
+    assert min(batches) == 64

@@ -1,4 +1,4 @@
-"""The straight line of step times: exact on a line, deaf to outliers, positive or not there."""
+"""The linear step time model: exact on a line, robust to outliers, and positive or absent."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def row(batch, *, slow=1.0):
 
 def fitted(rows):
     fit = TimesFit()
-    for each in rows:
-        fit.add(*each)
+    for entry in rows:
+        fit.add(*entry)
     return fit
 
 
@@ -105,13 +105,13 @@ def test_both_numbers_are_positive_or_there_is_no_line(rows):
 
 
 @given(ROWS, ROWS)
-def test_a_loaded_state_goes_on_the_same(before, after):
-    whole, half = fitted(before), fitted(before)
+def test_a_restored_estimator_continues_identically(before, after):
+    uninterrupted, half = fitted(before), fitted(before)
     fresh = TimesFit()
     fresh.load_state(half.state())
-    assert fresh.times == whole.times
-    for each in after:
-        assert fresh.add(*each) == whole.add(*each)
+    assert fresh.times == uninterrupted.times
+    for entry in after:
+        assert fresh.add(*entry) == uninterrupted.add(*entry)
 
 
 def test_another_number_of_ranks_starts_afresh():
