@@ -8,7 +8,7 @@ each is there r times, so that n stays and gradient diversity falls.
 (a) B_S at parameters that do not depend on the sample, measured through `measure_diversity` on the
     replicated set, against the closed form 1 + s2 / (mu2 + s2 r / n).
 (b) Samples until the mean training loss is a fixed value, for SGD that sums gradients, i.e. with a
-    step size in proportion to the batch, drawing with replacement. The step size is tuned at the
+    learning rate in proportion to the batch, drawing with replacement. The rate is tuned at the
     base batch B0, for each r. Efficiency of a batch B: samples needed at B0 / samples needed at B.
 
 What was expected, fixed before the runs. B80: the batch where efficiency falls through 0.8,
@@ -16,12 +16,12 @@ interpolated in log B. B_S: harmonic mean over the way of the tuned base run to 
 spaced in samples.
 
     criterion  B80(r) / B80(1) is within 25 % of B_S(r) / B_S(1), for every r
-    absolute   B80 = 1 + 0.2 B_S + 1.2 (B0 - 1): with the best step size at B0 a batch B brings
+    absolute   B80 = 1 + 0.2 B_S + 1.2 (B0 - 1): with the best learning rate at B0 a batch B brings
                2 - (1 + (B - 1) / B_S) / (1 + (B0 - 1) / B_S) of the progress per sample
 
 Two problems: least squares with as many features as n / 2 and labels without noise, where s2 / mu2
 is 1000 at the start; and an MLP on the first 2000 images of Fashion-MNIST. The MLP was first run
-with 3 seeds and step sizes a factor of 2 apart (`fashion_mlp`), where seeds scatter B80 by a
+with 3 seeds and learning rates a factor of 2 apart (`fashion_mlp`), where seeds scatter B80 by a
 factor of 2; `fashion_mlp_finer`, 8 seeds and a factor of sqrt 2, was added after that.
 """
 
@@ -49,7 +49,6 @@ from hpctrain.models import Mlp
 from hpctrain.models.flat import FlatModel
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.noise import glm
-from hpctrain.noise.diversity import replicated_b_s
 from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
@@ -152,7 +151,7 @@ def walk(problem: Problem, lr: float, batch: int, seed: int) -> Iterator[tuple[i
 
 
 def samples_to(
-    problem: Problem, lr: float, batch: int, seed: int, target: float, most: float
+    problem: Problem, lr: float, batch: int, seed: int, target: float, limit: float
 ) -> float:
     """Samples until the training loss is `target`, interpolated in its logarithm; inf if never."""
     last, first, check = (0, 0.0), math.nan, 0.0
@@ -161,7 +160,7 @@ def samples_to(
             continue
         loss = problem.loss(w)
         first = loss if samples == 0 else first
-        if not loss < 10 * first or samples > most:
+        if not loss < 10 * first or samples > limit:
             return math.inf
         if loss <= target:
             before, after = last[1], loss
@@ -176,12 +175,12 @@ def b_s_on_the_way(
 ) -> list[float]:
     """B_S at equally spaced numbers of samples, from the start to the target."""
     places = [until * k / (points - 1) for k in range(points)]
-    found: list[float] = []
+    result: list[float] = []
     for samples, w in walk(problem, lr, batch, seed):
-        if samples >= places[len(found)]:
-            found.append(problem.b_s(w))
-            if len(found) == points:
-                return found
+        if samples >= places[len(result)]:
+            result.append(problem.b_s(w))
+            if len(result) == points:
+                return result
     raise AssertionError
 
 
@@ -204,16 +203,16 @@ def saturation(
     points: int,
     first_most: float,
 ) -> dict[str, Any]:
-    """Part (b) of one problem: for each r the tuned step size, the curve, B80 and B_S."""
+    """Part (b) of one problem: for each r the tuned learning rate, the curve, B80 and B_S."""
     base = batches[0]
     result: dict[str, Any] = {"base": base, "batches": batches, "lrs": lrs, "seeds": seeds}
     for copies in COPIES:
         problems = [make(copies, seed) for seed in range(seeds)]
         goals = [target(problem) for problem in problems]
 
-        def run(lr: float, batch: int, most: list[float], of=(problems, goals)) -> list[float]:
+        def run(lr: float, batch: int, limit: list[float], of=(problems, goals)) -> list[float]:
             return [
-                samples_to(problem, lr, batch, 100 + seed, goal, most[seed])
+                samples_to(problem, lr, batch, 100 + seed, goal, limit[seed])
                 for seed, (problem, goal) in enumerate(zip(*of, strict=True))
             ]
 
@@ -221,35 +220,35 @@ def saturation(
         means = [statistics.mean(row) for row in tried]
         best = means.index(min(means))
         lr, needed = lrs[best], tried[best]
-        most = [LIMIT * one for one in needed]
-        curves = [needed] + [run(lr, batch, most) for batch in batches[1:]]
-        rows = [[b / one for b, one in zip(needed, row, strict=True)] for row in curves]
+        limit = [LIMIT * entry for entry in needed]
+        curves = [needed] + [run(lr, batch, limit) for batch in batches[1:]]
+        rows = [[b / entry for b, entry in zip(needed, row, strict=True)] for row in curves]
         efficiency = [statistics.mean(row) for row in rows]
         ways = [
             b_s_on_the_way(problem, lr, base, 100 + seed, needed[seed], points)
             for seed, problem in enumerate(problems)
         ]
-        b_s = statistics.harmonic_mean([one for way in ways for one in way])
-        each = [crossing(batches, list(column)) for column in zip(*rows, strict=True)]
+        b_s = statistics.harmonic_mean([entry for way in ways for entry in way])
+        values = [crossing(batches, list(column)) for column in zip(*rows, strict=True)]
         result[str(copies)] = {
             "target": statistics.mean(goals),
             "lr": lr,
             "lr_at_an_end": best in (0, len(lrs) - 1),
             "base_samples": statistics.mean(needed),
-            "efficiency": [round(one, 4) for one in efficiency],
+            "efficiency": [round(entry, 4) for entry in efficiency],
             "b80": crossing(batches, efficiency),
-            "b80_each": [round(one, 2) for one in each],
+            "b80_each": [round(entry, 2) for entry in values],
             "b_s": b_s,
             "b_s_on_the_way": [round(statistics.mean(at), 2) for at in zip(*ways, strict=True)],
             "b80_expected": 1 + 0.2 * b_s + 1.2 * (base - 1),
         }
         print(copies, result[str(copies)], file=sys.stderr, flush=True)
-    one = result["1"]
+    entry = result["1"]
     for copies in COPIES:
-        found = result[str(copies)]
-        ratio, expected = found["b80"] / one["b80"], found["b_s"] / one["b_s"]
-        found |= {"b80_ratio": ratio, "b_s_ratio": expected}
-        found["within_25_percent"] = abs(ratio / expected - 1) <= 0.25
+        measured = result[str(copies)]
+        ratio, expected = measured["b80"] / entry["b80"], measured["b_s"] / entry["b_s"]
+        measured |= {"b80_ratio": ratio, "b_s_ratio": expected}
+        measured["within_25_percent"] = abs(ratio / expected - 1) <= 0.25
     return result
 
 
@@ -258,7 +257,7 @@ def closed_form() -> dict[str, Any]:
     spec = Spec("regression", (FEATURES,), "float32", 1)
     result: dict[str, Any] = {"noise_to_signal": RATIO, "draws": DRAWS}
     for copies in COPIES:
-        found = []
+        measured = []
         for seed in range(DRAWS):
             problem = LeastSquares(copies, 1000 + seed)
             rows = np.arange(N) % problem.distinct
@@ -270,13 +269,13 @@ def closed_form() -> dict[str, Any]:
             def body(comm: Communicator, flat=flat, samples=samples) -> float:
                 return measure_diversity(flat, spec, samples, comm).b_s
 
-            found += run_threads(1, body)
+            measured += run_threads(1, body)
         expected = replicated_b_s(RATIO, N, copies)
         result[str(copies)] = {
-            "measured": statistics.mean(found),
-            "deviation": statistics.stdev(found),
+            "measured": statistics.mean(measured),
+            "deviation": statistics.stdev(measured),
             "expected": expected,
-            "ratio": statistics.mean(found) / expected,
+            "ratio": statistics.mean(measured) / expected,
         }
         print(copies, result[str(copies)], file=sys.stderr, flush=True)
     return result
@@ -300,12 +299,12 @@ def least_squares() -> dict[str, Any]:
     )
 
 
-def fashion_mlp(folder: Path, lrs: list[float], most: int, seeds: int) -> dict[str, Any]:
+def fashion_mlp(folder: Path, lrs: list[float], limit: int, seeds: int) -> dict[str, Any]:
     return saturation(
         lambda copies, seed: FashionMlp(folder, copies, seed),
         lambda problem: 0.5,
         lrs,
-        spaced(4, 8, most),
+        spaced(4, 8, limit),
         seeds=seeds,
         points=7,
         first_most=30_000,
@@ -326,10 +325,10 @@ def parts(folder: Path) -> dict[str, Callable[[], dict[str, Any]]]:
 def table(record: dict[str, Any]) -> str:
     rows = ["| r | B_S measured | closed form | ratio |", "|---|---|---|---|"]
     for copies in COPIES:
-        one = record["closed_form"][str(copies)]
+        entry = record["closed_form"][str(copies)]
         rows.append(
-            f"| {copies} | {one['measured']:.0f} ± {one['deviation']:.0f} | "
-            f"{one['expected']:.0f} | {one['ratio']:.3f} |"
+            f"| {copies} | {entry['measured']:.0f} ± {entry['deviation']:.0f} | "
+            f"{entry['expected']:.0f} | {entry['ratio']:.3f} |"
         )
     for name in ("least_squares", "fashion_mlp", "fashion_mlp_finer"):
         rows += ["", f"{name}", ""]
@@ -338,11 +337,12 @@ def table(record: dict[str, Any]) -> str:
         ]
         rows += ["|" + "---|" * 9]
         for copies in COPIES:
-            one = record[name][str(copies)]
+            entry = record[name][str(copies)]
             rows.append(
-                f"| {copies} | {one['lr']:.3g} | {one['base_samples']:.0f} | {one['b_s']:.0f} | "
-                f"{one['b80']:.0f} | {one['b80_expected']:.0f} | {one['b_s_ratio']:.2f} | "
-                f"{one['b80_ratio']:.2f} | {'yes' if one['within_25_percent'] else 'no'} |"
+                f"| {copies} | {entry['lr']:.3g} | {entry['base_samples']:.0f} | "
+                f"{entry['b_s']:.0f} | "
+                f"{entry['b80']:.0f} | {entry['b80_expected']:.0f} | {entry['b_s_ratio']:.2f} | "
+                f"{entry['b80_ratio']:.2f} | {'yes' if entry['within_25_percent'] else 'no'} |"
             )
     return "\n".join(rows)
 
@@ -352,14 +352,14 @@ def draw(results: Path) -> Figure:
     record = read_record(results / "replication.json")
     title = f"{record['n']:,} samples, of which every r are equal"
     figure, (bound, *curves) = panels_of(1, 3, (11, 3.6), title)
-    found = [record["closed_form"][str(copies)] for copies in record["copies"]]
+    result = [record["closed_form"][str(copies)] for copies in record["copies"]]
     bound.plot(
-        record["copies"], [one["expected"] for one in found], color=GREY, label="closed form"
+        record["copies"], [entry["expected"] for entry in result], color=GREY, label="closed form"
     )
     bound.errorbar(
         record["copies"],
-        [one["measured"] for one in found],
-        [one["deviation"] for one in found],
+        [entry["measured"] for entry in result],
+        [entry["deviation"] for entry in result],
         fmt=".",
         color=BLUE,
         label="measured, deviation of one draw",
@@ -372,16 +372,16 @@ def draw(results: Path) -> Figure:
     for panel, name in zip(curves, ("least_squares", "fashion_mlp_finer"), strict=True):
         case = record[name]
         for place, copies in enumerate(record["copies"]):
-            one, color = case[str(copies)], f"C{place}"
+            entry, color = case[str(copies)], f"C{place}"
             panel.plot(
                 case["batches"],
-                one["efficiency"],
+                entry["efficiency"],
                 ".-",
                 color=color,
                 linewidth=1.2,
                 label=f"r = {copies}",
             )
-            panel.plot([one["b80_expected"]], [record["enough"]], "v", color=color, markersize=7)
+            panel.plot([entry["b80_expected"]], [record["enough"]], "v", color=color, markersize=7)
         panel.axhline(record["enough"], color=RED, linewidth=1)
         panel.set(xscale="log", xlabel="batch", title=name.removesuffix("_finer").replace("_", " "))
         panel.legend(fontsize=7, frameon=False)
@@ -389,11 +389,27 @@ def draw(results: Path) -> Figure:
     return figure
 
 
+def replicated_b_s(noise_to_signal: float, samples: int, copies: int) -> float:
+    """Return the expected B_S of a dataset of n / r distinct samples with r copies each.
+
+        B_S = 1 + s2 / (mu2 + s2 r / n)
+
+    This holds at parameters that do not depend on the samples. Copies leave s2 unchanged and make
+    the dataset's mean gradient noisier and so longer: B_S falls, to at most n / r + 1.
+
+    Args:
+        noise_to_signal: s2 / mu2 of the distribution that the samples come from; may be inf.
+        samples: n, including the copies.
+        copies: r.
+    """
+    return 1.0 + 1.0 / (1.0 / noise_to_signal + copies / samples)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--data", type=Path, required=True, help="folder with fashion-mnist/")
     parser.add_argument("--out", type=Path, required=True)
-    parser.add_argument("--only", nargs="*", help="parts to do again; the record keeps the others")
+    parser.add_argument("--only", nargs="*", help="parts to rerun; the others' results are kept")
     args = parser.parse_args()
     torch.set_num_threads(1)
     record = {"n": N, "copies": COPIES, "enough": ENOUGH}

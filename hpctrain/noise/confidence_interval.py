@@ -1,18 +1,19 @@
-"""Intervals for the ratio of two means of steps, each step with a weight.
+"""Fieller confidence intervals for the ratio of two weighted means over training steps.
 
-Steps are cut into blocks of about equal weight: neighbours may depend on each other, and a block's
-mean is nearer to normal than a step's. The interval is Fieller's: all r with
+The steps are grouped into blocks of about equal weight, because neighbouring steps may be
+correlated and a block's mean is closer to normal than a single step. The interval contains all r
+with
 
     |N - r D| <= t * sd(N - r D),   t = the 95 % quantile of Student's t
 
-N, D        weighted means of the numerator and of the denominator
-sd          from the scatter of the blocks' means, in which both are uncertain, and together
+    N, D    weighted means of the numerator and of the denominator
+    sd      from the scatter of the block means, including the covariance of N and D
 
-Where D stands out from zero this is a 90 % interval. Where it does not, the set has no upper end,
-and its lower end is a one-sided 95 % bound.
+If D differs significantly from zero this is a 90 % interval. Otherwise it has no upper end, and its
+lower end is a one-sided 95 % bound.
 
-Source: Fieller 1954, "Some problems in interval estimation", J. R. Stat. Soc. B 16. Difference: a
-ratio that cannot be negative is bounded as if a negative D were zero; the bound is then lower.
+Source: Fieller 1954, "Some problems in interval estimation", J. R. Stat. Soc. B 16. Difference: the
+ratio cannot be negative, so a negative D is treated as zero, which lowers the bound.
 """
 
 from __future__ import annotations
@@ -26,43 +27,46 @@ Array = NDArray[np.float64]
 Places = NDArray[np.int64]
 
 BLOCKS = 16
-"""Of a window of steps; even, so that halves can be compared."""
+"""Number of blocks per window of steps; even, so that the two halves can be compared."""
 
 _T_95 = [6.314, 2.920, 2.353, 2.132, 2.015, 1.943, 1.895, 1.860, 1.833, 1.812, 1.796, 1.782]
 _T_95 += [1.771, 1.761, 1.753]
 _FREEDOM = list(range(1, len(_T_95) + 1))
-"""Student's t: its 95 % quantile by degrees of freedom, 1 to BLOCKS - 1."""
+"""Degrees of freedom at which `_T_95` tabulates the 95 % quantile of Student's t."""
 
 
 @dataclass(frozen=True)
 class Ratio:
-    """One ratio per window of steps; every field is (windows,)."""
+    """A ratio of means with its confidence interval, per window of steps; fields are (windows,)."""
 
     top: Array
-    """N."""
+    """Weighted mean N of the numerator."""
     bottom: Array
-    """D."""
+    """Weighted mean D of the denominator."""
     low: Array
-    """Lower end, at least 0."""
+    """Lower end of the confidence interval, at least 0."""
     high: Array
-    """Upper end; inf where not resolved."""
+    """Upper end of the confidence interval; inf if the ratio is not resolved."""
     resolved: NDArray[np.bool_]
-    """Whether D stands out from zero."""
+    """True if the denominator is significantly above zero."""
     error: Array
-    """t * sd(D) / N: what the reciprocal of the ratio is known within."""
+    """Half-width of the confidence interval of the reciprocal ratio: t * sd(D) / N."""
     shift: Array
-    """Natural logarithm of the ratio: newer half of the window less older half, where it stands
-    out of its scatter; see `shift_of`."""
+    """Change of the natural log of the ratio from the older to the newer half of the window, shrunk
+    to 0 if it is within the noise; see `shift_of`.
+    """
 
 
 def ratio_of(weight_n: Array, top_n: Array, bottom_n: Array, starts: Places) -> Ratio:
-    """Ratios of weighted means over windows that end with the last step. Local, pure.
+    """Return the ratio of weighted means, with its interval, over each trailing window of steps.
+
+    Local, pure.
 
     Args:
-        weight_n: (n,) not negative, and not all zero within a window.
-        top_n: (n,) the numerator by step.
-        bottom_n: (n,) the denominator.
-        starts: (windows,) the first step of each.
+        weight_n: (n,) weight of each step; non-negative, and not all zero within a window.
+        top_n: (n,) the numerator at each step.
+        bottom_n: (n,) the denominator at each step.
+        starts: (windows,) the first step of each window; all end at the last step.
     """
     edges = cut(weight_n, starts)
     weight, top, bottom = (
@@ -74,26 +78,27 @@ def ratio_of(weight_n: Array, top_n: Array, bottom_n: Array, starts: Places) -> 
 
 
 def cut(weight_n: Array, starts: Places) -> Places:
-    """Where the blocks of each window begin and end: (windows, BLOCKS + 1). Local, pure.
+    """Return the (windows, `BLOCKS` + 1) edges that cut each window into equal-weight blocks.
 
-    A step is never divided: where few steps carry the weight, some blocks are empty.
+    A step is never divided, so some blocks are empty if a few steps carry most of the weight.
+    Local, pure.
     """
-    reached = np.concatenate([[0.0], np.cumsum(weight_n)])
-    first = reached[starts][:, None]
-    wanted = first + (reached[-1] - first) * (np.arange(BLOCKS + 1) / BLOCKS)
-    edges: Places = np.searchsorted((reached[1:] + reached[:-1]) / 2, wanted)
-    np.maximum(edges, starts[:, None], out=edges)  # steps without weight stand where the last did
+    cumulative = np.concatenate([[0.0], np.cumsum(weight_n)])
+    first = cumulative[starts][:, None]
+    targets = first + (cumulative[-1] - first) * (np.arange(BLOCKS + 1) / BLOCKS)
+    edges: Places = np.searchsorted((cumulative[1:] + cumulative[:-1]) / 2, targets)
+    np.maximum(edges, starts[:, None], out=edges)  # zero-weight steps tie with earlier ones
     edges[:, 0], edges[:, -1] = starts, len(weight_n)
     return edges
 
 
 def fieller(share: Array, top: Array, bottom: Array) -> Ratio:
-    """Ratios and intervals from blocks. Local, pure.
+    """Compute each window's ratio and Fieller confidence interval from block means. Local, pure.
 
     Args:
-        share: (windows, BLOCKS) weights of the blocks, of sum 1; 0 for an empty one.
-        top: (windows, BLOCKS) share times the block's mean of the numerator.
-        bottom: The same of the denominator.
+        share: (windows, blocks) block weights that sum to 1; 0 for an empty block.
+        top: (windows, blocks) each block's weight times its mean of the numerator.
+        bottom: (windows, blocks) each block's weight times its mean of the denominator.
     """
     n, d = top.sum(1), bottom.sum(1)
     off_n, off_d = top - share * n[:, None], bottom - share * d[:, None]
@@ -117,15 +122,15 @@ def fieller(share: Array, top: Array, bottom: Array) -> Ratio:
 
 
 def shift_of(share: Array, log_ratio: Array) -> Array:
-    """How much further the newer half of a window is than the older half. Local, pure.
+    """Estimate how much the log ratio changed from the older to the newer half of each window.
 
-    The difference x of the halves' means, shrunk by its noise: x (1 - v / x²), 0 where v > x²;
-    v, the variance of the window's own mean, comes from the scatter inside the halves.
+    The difference x of the two halves' means is shrunk by its noise to x (1 - v / x²), or 0 if v >
+    x². v is the variance of the window's mean, from the scatter within the halves. Local, pure.
 
     Args:
-        share: (windows, BLOCKS) as of `fieller`.
-        log_ratio: (windows, BLOCKS) share times the block's deviation of the logarithm of the ratio
-            (to first order: that of the numerator less that of the denominator).
+        share: (windows, blocks) block weights that sum to 1.
+        log_ratio: (windows, blocks) each block's weight times its deviation of the log ratio (to
+            first order, the relative deviation of the numerator minus that of the denominator).
     """
     half = BLOCKS // 2
     halves = share.reshape(-1, 2, half), log_ratio.reshape(-1, 2, half)

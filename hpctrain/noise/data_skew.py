@@ -1,14 +1,15 @@
-"""Whether ranks hold unlike data: noise between ranks against noise inside them.
+"""Detect non-IID data by comparing the gradient noise between ranks with that within ranks.
 
-With W ranks that each take several micro-batches, s2 has two unbiased estimates from one step:
+If W ranks each process several micro-batches, one step gives two unbiased estimates of s2:
 
     between = (sum_r b_r |g_r|² - B |gbar|²) / (W - 1)
     within  = (sum_ra b_ra |g_ra|² - sum_r b_r |g_r|²) / (sum_r K_r - W)
 
-g_ra the mean gradient of micro-batch a of rank r, g_r of the rank, gbar of the step; b_ra,
-b_r, B their samples; K_r the micro-batches of rank r. Both are s2 where every rank draws from the
-same distribution. Ranks that draw from unlike ones (sorted shards) differ from each other more than
-their micro-batches do: then `between` is too large, and so is a B_S that rests on ranks.
+g_ra is the mean gradient of micro-batch a on rank r, g_r that of the rank and gbar that of the
+step. b_ra, b_r and B are their sample counts, and K_r is the number of micro-batches on rank r.
+Both estimate s2 if all ranks sample from the same distribution. Otherwise (sorted shards) ranks
+differ more from each other than their micro-batches do. Then `between` is too large, and so is a
+B_S estimated from per-rank gradients.
 """
 
 from __future__ import annotations
@@ -21,34 +22,36 @@ from hpctrain.noise.confidence_interval import Array, ratio_of
 from hpctrain.noise.running_average import FEWEST, mean_squares
 
 LIKE = 1.5
-"""A ratio up to this is not worth a warning."""
+"""Largest ratio of between-rank to within-rank noise that does not trigger a warning."""
 
 
 @dataclass(frozen=True)
 class DataSkew:
-    """Noise between ranks over noise inside them."""
+    """The ratio of between-rank to within-rank gradient noise, which reveals non-IID data."""
 
     ratio: float
-    """Of averages; 1 for ranks with like data."""
+    """Ratio of the two noise averages; 1 if all ranks have the same data distribution."""
     low: float
-    """One-sided 95 % lower bound."""
+    """One-sided 95 % lower confidence bound of the ratio."""
     skewed: bool
-    """Whether even the lower bound is above LIKE."""
+    """True if even the lower confidence bound exceeds `LIKE`."""
 
 
 def within_ranks(
     micro_weighted_sq: float, rank_weighted_sq: float, micro_batches: float, ranks: float
 ) -> float:
-    """`within` of one step. Local, pure.
+    """Estimate the per-sample gradient variance from one step's micro-batches within ranks.
+
+    This is `within` in the module docstring. Local, pure.
 
     Args:
         micro_weighted_sq: sum_ra b_ra |g_ra|².
         rank_weighted_sq: sum_r b_r |g_r|².
-        micro_batches: sum_r K_r.
-        ranks: W, those with at least one sample.
+        micro_batches: sum_r K_r, the number of micro-batches over all ranks.
+        ranks: W, the number of ranks with at least one sample.
 
     Raises:
-        ValueError: no rank has two micro-batches, so nothing is known of the noise inside one.
+        ValueError: no rank has two micro-batches.
     """
     if micro_batches <= ranks:
         raise ValueError(
@@ -59,24 +62,25 @@ def within_ranks(
 
 
 def data_skew(between_n: Array, within_n: Array) -> DataSkew | None:
-    """The ratio over all given steps, averaged and bounded as B_S is. Local, pure.
+    """Return the ratio of between-rank to within-rank noise over steps, with a lower bound.
+
+    The steps are normalized and averaged as for B_S. Local, pure.
 
     Args:
-        between_n: (n,) `between` by step, oldest first.
-        within_n: (n,) `within`.
+        between_n: (n,) the between-rank variance at each step, oldest first.
+        within_n: (n,) the within-rank variance at each step.
 
     Returns:
-        None below FEWEST steps and where there is no noise inside ranks.
+        None with fewer than `FEWEST` steps, or if there is no noise within ranks.
     """
     n = len(within_n)
     if n < FEWEST:
         return None
     square_n, _ = mean_squares(within_n)
-    known = square_n > 0.0
-    if not known.any():
+    nonzero = square_n > 0.0
+    if not nonzero.any():
         return None
-    scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=known)
-    start = np.array([0])
-    found = ratio_of(known.astype(float), between_n * scale_n, within_n * scale_n, start)
-    low = float(found.low[0])
-    return DataSkew(float(found.top[0] / found.bottom[0]), low, low > LIKE)
+    scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
+    ratio = ratio_of(nonzero.astype(float), between_n * scale_n, within_n * scale_n, np.array([0]))
+    low = float(ratio.low[0])
+    return DataSkew(float(ratio.top[0] / ratio.bottom[0]), low, low > LIKE)

@@ -1,10 +1,10 @@
-"""The gradient noise of a run, from the gradients of groups of samples in the same step.
+"""Estimate the gradient noise from the mean gradients of several groups of samples in one step.
 
-g_j        mean gradient of the b_j samples of group j, j = 1..K (a rank's share, a micro-batch)
-gbar       sum_j b_j g_j / B,  B = sum_j b_j: the gradient that the step uses
-s2         trace of the covariance of one sample's gradient
-mu2        |E g|², the squared length of the gradient without noise
-B_S        1 + s2 / mu2 = E|g_i|² / |E g|²: Yin's bound on the batch size
+g_j     mean gradient of the b_j samples of group j, j = 1..K (a rank's batch or a micro-batch)
+gbar    sum_j b_j g_j / B,  B = sum_j b_j: the gradient that the step uses
+s2      trace of the covariance of one sample's gradient
+mu2     |E g|², the squared norm of the noise-free gradient
+B_S     1 + s2 / mu2 = E|g_i|² / |E g|²: Yin's bound on the batch size
 
 s2_hat  = (sum_j b_j |g_j|² - B |gbar|²) / (K - 1)        unbiased
 mu2_hat = |gbar|² - s2_hat / B                            unbiased, may be negative
@@ -17,22 +17,27 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class GroupSums:
-    """What one step's groups add up to; equal on all ranks once reduced."""
+    """One step's gradient statistics, summed over its groups (ranks or micro-batches).
+
+    Identical on all ranks after the all-reduce.
+    """
 
     groups: float
-    """K, groups with at least one sample."""
+    """Number K of groups with at least one sample."""
     samples: float
-    """B, samples in all of them."""
+    """Total number B of samples in all groups."""
     weighted_sq: float
-    """sum_j b_j |g_j|²."""
+    """Sum of the groups' squared gradient norms, weighted by their sizes: sum_j b_j |g_j|²."""
     mean_sq: float
-    """|gbar|²."""
+    """Squared norm of the step's mean gradient, |gbar|²."""
 
     def moments(self) -> tuple[float, float]:
-        """(s2_hat, mu2_hat). Local, pure.
+        """Return unbiased estimates of the gradient variance and squared mean, (s2, mu2).
+
+        Local, pure.
 
         Raises:
-            ValueError: fewer than two groups, which say nothing about noise.
+            ValueError: there are fewer than two groups, so the variance is undefined.
         """
         if self.groups < 2:
             raise ValueError(f"noise needs two groups of samples; got {self.groups:g}")
@@ -42,18 +47,20 @@ class GroupSums:
 
 @dataclass(frozen=True)
 class NoiseEstimate:
-    """B_S as measured so far, with a 90 % interval."""
+    """The current estimate of B_S (gradient noise scale + 1), with a 90 % confidence interval."""
 
     b_s: float
-    """Of the ratio of averages; not to be used where it is not `resolved`."""
+    """Point estimate of B_S from the averaged moments; use it only if `resolved` is true."""
     low: float
-    """Lower end of the interval; where not resolved, a one-sided 95 % lower bound. At least 1."""
+    """Lower end of the interval, at least 1; a one-sided 95 % lower bound if not resolved."""
     high: float
-    """Upper end; inf where not resolved."""
+    """Upper end of the confidence interval; inf if the estimate is not resolved."""
     resolved: bool
-    """Whether the mean gradient stands out of the noise, and clearly enough for a number."""
+    """True if the mean gradient is distinguishable from noise well enough for a point estimate."""
     s2: float
-    """Averages, in the units of the latest step; mu2 may be negative where not resolved."""
+    """Averaged per-sample gradient variance, rescaled to the latest step's gradient magnitude."""
     mu2: float
+    """Averaged squared norm of the mean gradient, rescaled likewise; may be negative if unresolved.
+    """
     steps: int
-    """Measured steps that the averages rest on."""
+    """Number of measured steps that the averages cover."""

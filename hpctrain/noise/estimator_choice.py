@@ -1,13 +1,12 @@
-"""How the gradient noise of a run is measured.
+"""Choose how a run measures its gradient noise, given the gradient exchange and the replicas.
 
-It follows from the exchange and the replicas:
-
-    groups   every rank's gradient is a group, its square rides on the step's control message and
-             the exchange leaves the mean: no message, no pass
-    pieces   a single rank: on every 8th step its micro-batches are groups, a lone one in halves
-    sketch   no rank holds the mean gradient (sparse or lossy exchanges, several replicas): random
-             sketches of all ranks' gradients are summed every 4 steps, of several replicas every 8.
-             Each of these is at its own parameters, and their differences count as noise
+groups   each rank's gradient is one group. Its squared norm is added to the step's control
+         message and the exchange leaves the mean, so this costs no extra message or pass
+pieces   on a single rank: every 8th step uses its micro-batches as groups, and splits a
+         single micro-batch in two
+sketch   if no rank has the mean gradient (sparse or lossy exchanges, several replicas): random
+         sketches of all ranks' gradients are all-reduced every 4 steps, or every 8 with several
+         replicas. Replicas have different parameters, and that difference counts as noise
 """
 
 from __future__ import annotations
@@ -28,33 +27,32 @@ def choose_form(
     replicas: int,
     own_pace: bool,
 ) -> Form:
-    """How a run is measured. Local, pure.
+    """Return the gradient noise estimator that suits this run, or "off". Local, pure.
 
     Args:
-        measure: `batch.measure`; auto measures what costs neither a message nor a pass.
-        needed: Whether the policy or the step size needs it.
-        exact: Whether the exchange leaves the mean gradient.
-        ranks: How many.
-        replicas: How many of those.
-        own_pace: Whether replicas make unequal numbers of steps.
+        measure: `batch.measure`; "auto" measures if that costs no extra message or pass.
+        needed: True if the batch size policy or the learning rate needs the noise.
+        exact: True if the gradient exchange leaves the exact mean gradient on every rank.
+        ranks: Number of ranks.
+        replicas: Number of model replicas.
+        asynchronous: True if replicas may take different numbers of steps.
 
     Raises:
-        ConfigError: it is needed and cannot be had.
+        ConfigError: the noise is needed but cannot be measured.
     """
-    wanted = needed or measure == "on"
     if measure == "off":
         return "off"
     if exact and replicas == 1 and ranks > 1:
         return "groups"
-    if not wanted:
+    if not needed and measure != "on":
         return "off"
     if ranks == 1:
         return "pieces"
     if own_pace:
         raise ConfigError(
             "gradient noise compares the gradients that all ranks take at the same step, and with "
-            "asynchronous [[sync]] rules ranks go at their own pace: set batch.measure = "
+            "asynchronous [[sync]] rules ranks take different steps: set batch.measure = "
             '"off" with batch.kind = "fixed" and another lr.kind than "adascale", or '
-            "let the rules meet (asynchronous = false)"
+            "make the rules synchronous (asynchronous = false)"
         )
     return "sketch"

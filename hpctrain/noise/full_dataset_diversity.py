@@ -1,9 +1,9 @@
-"""Gradient diversity of a whole set: every rank takes its share of the samples, sums are added up.
+"""Measure exact gradient diversity over a dataset, with the samples sharded over the ranks.
 
-Exact, and a pass over the set at 4 to 60 times the cost of its plain gradient
-(per_sample.py); for the command `hpctrain diversity`, and for a policy that asks for the
-exact value now and then. The module stays in its mode, and random layers count as what they are:
-noise of each sample. Measured before weight decay, clipping and compression.
+A pass costs 4 to 60 times as much as the dataset's ordinary gradient (per_sample_gradients.py). The
+command `hpctrain diversity` uses it, as do batch size policies that need the exact value
+occasionally. The module stays in its train or eval mode, and random layers count as per-sample
+noise. Gradients are measured before weight decay, clipping and compression.
 """
 
 from __future__ import annotations
@@ -37,27 +37,28 @@ def measure_diversity(
     chunk: int | None = None,
     tell: Callable[[], None] = lambda: None,
 ) -> Diversity:
-    """Delta_S and B_S at the present parameters, of the whole set or without bias from a part.
+    """Measure the gradient diversity Delta_S and the bound B_S at the current parameters.
 
-    Collective over `comm`; equal on all its ranks, and on any number of ranks up to rounding. All
-    ranks must hold equal parameters. Nothing is overwritten, `.grad` neither. One all-reduce of
-    P + L float64 numbers; each rank holds `chunk` x P numbers beside that.
+    Uses the full dataset, or a random subset with a bias correction. All ranks must have identical
+    parameters. The result is identical on all ranks, and up to rounding independent of their
+    number. Nothing is overwritten, not even `.grad`. It costs one all-reduce of P + L float64
+    numbers, and each rank also holds `chunk` x P numbers. Collective over `comm`.
 
     Args:
         flat: The model.
-        spec: The data's description, for the loss.
-        samples: The set.
+        spec: Description of the dataset, which selects the loss.
+        samples: The dataset.
         comm: The ranks that share the work.
-        count: How many samples to take at random, without replacement; None: all.
-        seed: Of that choice; equal on all ranks.
-        epoch: Whose augmentation the samples have, where there is any.
-        chunk: Samples at a time; None: as many as 64 MiB of float32 hold.
-        tell: Called after each chunk, since the pass can take long.
+        count: Number of samples to draw without replacement; None for all.
+        seed: Seed for drawing them; identical on all ranks.
+        epoch: The epoch whose data augmentation is applied, if there is any.
+        chunk: Number of samples processed at once; None for as many as fit 64 MiB of float32.
+        tell: Progress callback, called after each chunk.
 
     Raises:
-        ConfigError: batch normalisation, or a model torch.func cannot differentiate by sample.
-        UsageError: fewer than 2 samples, or more than there are.
-        NonFinite: on all ranks; a gradient is inf or NaN.
+        ConfigError: the model has batch normalization, or torch.func cannot vmap it.
+        UsageError: `count` is below 2 or exceeds the size of the dataset.
+        NonFinite: a gradient is inf or NaN; raised on all ranks.
     """
     chosen = choose_samples(len(samples), count, seed)
     start, end = shard_bounds(len(chosen), comm.rank, comm.size)
@@ -90,30 +91,30 @@ def measure_effective_rank(
     epoch: int = 0,
     chunk: int | None = None,
 ) -> float:
-    """grad_erank: the effective rank of the gradients of `count` samples taken at random.
+    """Measure the effective rank (grad_erank) of the gradients of `count` random samples.
 
-    Collective over `comm`; arguments and errors as `measure_diversity`. It needs the products of
-    all pairs: blocks of `chunk` gradients are met in pairs, so that 2 x `chunk` x P numbers are
-    held, and gradients are taken again instead of kept: up to count / (2 chunk) times each. The
-    module must draw nothing at random (evaluation mode), or a sample would have several gradients.
+    Arguments and errors are those of `measure_diversity`. The Gram matrix is computed from pairs of
+    blocks of `chunk` gradients, so only 2 x `chunk` x P numbers are held, and each gradient is
+    recomputed up to count / (2 chunk) times. The module must be deterministic (eval mode), or a
+    sample's gradient would differ between those computations. Collective over `comm`.
     """
     chosen = choose_samples(len(samples), count, seed)
     per_sample = PerSample(flat.module, _loss(spec))
     size = chunk or per_sample.chunk()
-    blocks = [slice(at, at + size) for at in range(0, count, size)]
+    blocks = [slice(start, start + size) for start in range(0, count, size)]
     device = flat.params_P.device
 
-    def take(block: slice) -> Gradients:
-        (found,) = _gradients(per_sample, samples, chosen[block], epoch, size, device)
-        return found
+    def block_gradients(block: slice) -> Gradients:
+        (gradients,) = _gradients(per_sample, samples, chosen[block], epoch, size, device)
+        return gradients
 
     gram_MM = torch.zeros(count, count, dtype=torch.float64)
     for first, rows in enumerate(blocks):
         if first % comm.size != comm.rank:
             continue
-        left = take(rows)
+        left = block_gradients(rows)
         for columns in blocks[first:]:
-            right = left if columns == rows else take(columns)
+            right = left if columns == rows else block_gradients(columns)
             products = left.products(right).cpu()
             gram_MM[rows, columns] = products
             gram_MM[columns, rows] = products.T
@@ -122,20 +123,22 @@ def measure_effective_rank(
 
 
 def choose_samples(population: int, count: int | None, seed: int) -> np.ndarray:
-    """Which samples are measured, ascending, (m,) int64. Local, equal on all ranks.
+    """Return the ascending (m,) int64 indices of the samples to measure, the same on all ranks.
+
+    Local.
 
     Raises:
-        UsageError: fewer than 2, or more than there are.
+        UsageError: `count` is below 2 or exceeds the size of the dataset.
     """
-    wanted = population if count is None else count
-    if not 2 <= wanted <= population:
+    size = population if count is None else count
+    if not 2 <= size <= population:
         raise UsageError(
-            f"{wanted} samples: gradient diversity needs 2 or more, and the training set has "
+            f"{size} samples: gradient diversity needs 2 or more, and the training set has "
             f"{population:,}"
         )
-    if wanted == population:
+    if size == population:
         return np.arange(population)
-    drawn = np.random.default_rng((seed, population)).choice(population, wanted, replace=False)
+    drawn = np.random.default_rng((seed, population)).choice(population, size, replace=False)
     return np.sort(drawn)
 
 
@@ -147,14 +150,15 @@ def _gradients(
     chunk: int | None,
     device: torch.device,
 ) -> Iterator[Gradients]:
+    """Yield the per-sample gradients of the samples at `indices`, one chunk at a time."""
     size = chunk or per_sample.chunk()
-    for at in range(0, len(indices), size):
-        inputs, targets = samples.batch(indices[at : at + size], epoch)
+    for start in range(0, len(indices), size):
+        inputs, targets = samples.batch(indices[start : start + size], epoch)
         yield per_sample.gradients(inputs.to(device), targets.to(device))
 
 
 def _loss(spec: Spec) -> SampleLoss:
-    """`per_sample_loss` of one task, without the correctness."""
+    """Return a function that computes each sample's loss for the dataset's task."""
 
     def loss(module: nn.Module, inputs: Part, targets: Part) -> Tensor:
         return per_sample_loss(module, spec, inputs, targets)[0]

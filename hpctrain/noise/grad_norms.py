@@ -1,12 +1,12 @@
-"""Squares of this rank's gradient, taken while a step makes it. Every method is local.
+"""Measure this rank's squared gradient norms during the backward pass. Local.
 
-With L the loss of a step, a mean over the B samples of a replica, backward leaves
+If the step's loss is a mean over the B samples of a replica, the backward pass leaves
 
     G = sum of a rank's b samples' gradients / B,   so   b |g|² = B² |G|² / b   for their mean g.
 
-The share of a rank is measured bucket by bucket, as backward completes them and before an exchange
-touches them. On some steps the micro-batches are measured too, by hooks that see each gradient
-before it is added to those before it: no second buffer, no further pass.
+The rank's gradient is measured bucket by bucket, as the backward pass completes each and before the
+gradient exchange modifies it. On some steps the micro-batches are measured too, by hooks that see
+each gradient before it is accumulated. That needs no second buffer and no extra pass.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from hpctrain.noise.gradient_sketches import Sketch
 
 @dataclass(frozen=True)
 class Squares:
-    """What one rank measured of one step; adds up over ranks."""
+    """One rank's weighted squared gradient norms for one step, to be summed over ranks."""
 
     groups: float = 0.0
-    """1 from a rank with samples."""
+    """Number of gradient groups that this rank contributes: 1 if it had samples, else 0."""
     weighted_sq: float = 0.0
-    """b |g|², b its samples and g their mean gradient."""
+    """The rank's sample count b times the squared norm of its mean gradient g: b |g|²."""
     pieces: float = 0.0
-    """Micro-batches that were measured one by one."""
+    """Number of micro-batches that were measured individually."""
     piece_weighted_sq: float = 0.0
-    """The sum over them of the same."""
+    """Sum of b |g|² over the individually measured micro-batches."""
 
 
 class GradientMeter:
-    """Measures the gradients of a step. Between `begin` and `end` it watches the flat gradient.
+    """Accumulates one step's squared gradient norms through hooks in the backward pass.
 
     Args:
         flat: The model.
@@ -47,26 +47,26 @@ class GradientMeter:
     def __init__(self, flat: FlatModel) -> None:
         self._flat = flat
         self.seconds = 0.0
-        """Spent here since the start."""
+        """Total seconds spent measuring."""
         self._sketch: Sketch | None = None
         self._seen: list[tuple[int, int]] = []
         self._whole_sq: list[Tensor] = []
         self._piece_sq: list[Tensor] = []
         self._piece_weight = 0.0
         self.pieces = 0
-        """Micro-batches that were measured one by one."""
+        """Number of micro-batches that were measured individually in this step."""
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._batch_replica = 0
 
     def begin(
         self, batch_replica: int, *, pieces: bool = False, sketch: Sketch | None = None
     ) -> None:
-        """The next step is measured.
+        """Install the hooks that measure the next step's gradient.
 
         Args:
-            batch_replica: Samples of the step over the ranks of the replica.
-            pieces: Measure every micro-batch too.
-            sketch: Takes the gradient in as well.
+            batch_replica: Number of samples in the step, over the ranks of the replica.
+            pieces: Also measure each micro-batch individually.
+            sketch: A sketch to add the gradient to as well.
         """
         self._batch_replica, self._sketch = batch_replica, sketch
         self._seen, self._whole_sq, self._piece_sq, self.pieces = [], [], [], 0
@@ -75,41 +75,42 @@ class GradientMeter:
             self._hooks = [p.register_hook(self._see_piece) for p in self._flat.parameters]
 
     def piece(self, samples: int) -> None:
-        """The next backward pass is of so many samples."""
+        """Set the number of samples in the next backward pass, which weights its squared norm."""
         if self._hooks:
             self.pieces += 1
             self._piece_weight = self._batch_replica**2 / samples
 
     def end(self) -> Tensor:
-        """The step's backward passes are done.
+        """Remove the hooks after the step's last backward pass, and return the measured norms.
 
         Returns:
-            (2,) float64 on the gradient's device, for which nobody waits: the squared length of
-            this rank's gradient, and the weighted sum of those of its micro-batches.
+            (2,) float64 on the gradient's device, without a host sync: the squared norm of this
+            rank's gradient, and the weighted sum of its micro-batches' squared norms.
         """
         began = time.perf_counter()
-        at = 0
+        offset = 0
         for start, stop in [*sorted(self._seen), (self._flat.n_params,) * 2]:
-            if at < start:  # no backward completed these: unused parameters, no samples
-                self._see(at, start)
-            at = stop
+            if offset < start:  # not reached by any backward pass: unused parameters, or no samples
+                self._see(offset, start)
+            offset = stop
         self._flat.on_ready = None
         for hook in self._hooks:
             hook.remove()
         self._hooks = []
-        none = self._flat.grads_P.new_zeros((), dtype=torch.float64)
-        sums = torch.stack([_total(self._whole_sq, none), _total(self._piece_sq, none)])
+        zero = self._flat.grads_P.new_zeros((), dtype=torch.float64)
+        sums = torch.stack([_total(self._whole_sq, zero), _total(self._piece_sq, zero)])
         self.seconds += time.perf_counter() - began
         return sums
 
     def mean_sq(self) -> Tensor:
-        """(1,) float64 on its device: squared length of the flat gradient as it stands."""
+        """Return the squared norm of the current flat gradient as (1,) float64 on its device."""
         began = time.perf_counter()
-        found = _square(self._flat.grads_P).view(1)
+        square = _square(self._flat.grads_P).view(1)
         self.seconds += time.perf_counter() - began
-        return found
+        return square
 
     def _see(self, start: int, stop: int) -> None:
+        """Record the squared norm of a completed range of the flat gradient, and sketch it."""
         began = time.perf_counter()
         part = self._flat.grads_P[start:stop]
         self._seen.append((start, stop))
@@ -119,6 +120,7 @@ class GradientMeter:
         self.seconds += time.perf_counter() - began
 
     def _see_piece(self, grad: Tensor) -> None:
+        """Record the weighted squared norm of one parameter's gradient before it is accumulated."""
         began = time.perf_counter()
         dense = grad.to_dense() if grad.is_sparse else grad
         self._piece_sq.append(_square(dense.flatten()) * self._piece_weight)
@@ -126,9 +128,9 @@ class GradientMeter:
 
 
 def _square(vector: Tensor) -> Tensor:
-    """() float64: the squared length."""
+    """Return the squared Euclidean norm of a vector as a float64 scalar tensor."""
     return vector_ops.dot(vector, vector)
 
 
-def _total(parts: Sequence[Tensor], none: Tensor) -> Tensor:
-    return torch.stack(list(parts)).sum() if parts else none
+def _total(parts: Sequence[Tensor], default: Tensor) -> Tensor:
+    return torch.stack(list(parts)).sum() if parts else default

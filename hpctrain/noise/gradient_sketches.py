@@ -1,14 +1,14 @@
-"""Random sketches of gradients, for runs in which no rank ever holds the mean gradient.
+"""Random sign sketches of gradients, for runs in which no rank ever has the mean gradient.
 
-    (S g)_c = sum over i = c mod m of sign_i g_i,     sign_i = +-1, fresh for every sketch
+    (S g)_c = sum over i = c mod m of sign_i g_i,     sign_i = +-1, drawn anew for every sketch
 
-S is linear and E |S g|² = |g|², so that with every group's sketch in place of its gradient the
-estimators of `noise.estimate` stay unbiased: one all-reduce of m + 3 numbers brings them to all
-ranks. It starts at one sketch and ends at the next, so that no rank waits for another.
+S is linear and E |S g|² = |g|², so the estimators of `noise.estimate` stay unbiased if each group's
+sketch replaces its gradient. One all-reduce of m + 3 numbers gives them to all ranks. It is started
+at one sketch and awaited at the next, so no rank waits for another.
 
-Signs are drawn for 2^17 entries only. Every 2^16 entries of the vector, a chunk, take theirs from a
-random place among these and all turn with one more sign. Within a chunk they are independent; two
-chunks share some of them at most in random places, and their common sign keeps E sign_i sign_j = 0.
+Only 2^17 signs are drawn. Each chunk of 2^16 elements reads its signs from a random offset in that
+pool and multiplies them by one more random sign. Signs within a chunk are independent. Two chunks
+may share signs at random positions, but the per-chunk sign keeps E sign_i sign_j = 0.
 
 Source: Alon, Matias, Szegedy 1999 (the sign sketch of a second moment); Charikar, Chen,
 Farach-Colton 2002 (its buckets; here a position's bucket is fixed and only the signs are random).
@@ -25,19 +25,20 @@ from hpctrain.noise.estimate import GroupSums
 from hpctrain.transport.communicator import Communicator, Handle
 
 SIZE = 1024
-"""m: the numbers in a sketch. A gradient whose noise spreads over more directions looks as if it
-spread over m."""
+"""Number m of elements in a sketch. Noise that spreads over more than m directions appears to
+spread over m.
+"""
 _CHUNK = 64 * SIZE
-"""Entries that take their signs together."""
+"""Number of consecutive gradient elements that share one offset into the pool of signs."""
 _AT_ONCE = 64
-"""Chunks that a GPU takes in together: 16 MiB."""
+"""Number of chunks that are processed together on a GPU: 16 MiB."""
 
 
 class Sketch:
-    """The sketch of one vector, taken in piece by piece, however it is cut. Local.
+    """A random sign projection of one vector, accumulated from slices in any partition. Local.
 
     Args:
-        seed: Of the signs; equal on all ranks.
+        seed: Seed of the random signs; identical on all ranks.
     """
 
     def __init__(self, seed: int) -> None:
@@ -46,7 +47,7 @@ class Sketch:
         self.sums_M: Tensor | None = None
 
     def add(self, start: int, part_N: Tensor) -> None:
-        """Take in entries [start, start + N) of the vector."""
+        """Add the vector's elements [start, start + N) to the sketch."""
         if self.sums_M is None:
             self.sums_M = torch.zeros(SIZE, dtype=torch.float64, device=part_N.device)
             self._signs = self._draw(self._seed, 2 * _CHUNK, 2).to(part_N) * 2 - 1
@@ -62,7 +63,7 @@ class Sketch:
             self._add_ends(start, part_N)
 
     def _add_ends(self, start: int, part_N: Tensor) -> None:
-        """Chunk by chunk, whole or not."""
+        """Add a slice to the sketch one chunk at a time, zero-padding partial chunks."""
         assert self.sums_M is not None
         stop = start + len(part_N)
         for chunk in range(start // _CHUNK, -(-stop // _CHUNK)):
@@ -76,7 +77,7 @@ class Sketch:
             self.sums_M += sign * signed.view(-1, SIZE).sum(0)
 
     def _add_chunks(self, first: int, last: int, part_N: Tensor, start: int) -> None:
-        """Whole chunks at once."""
+        """Add the full chunks [first, last) to the sketch in one batched operation."""
         assert self.sums_M is not None
         signs = []
         for chunk in range(first, last):
@@ -88,27 +89,29 @@ class Sketch:
         self.sums_M += signed.view(len(signs), -1, SIZE).sum(1).double().sum(0)
 
     def _turn(self, chunk: int) -> tuple[int, int]:
-        """A sign for the whole chunk, and where its own signs begin."""
+        """Return a chunk's random overall sign and its offset into the pool of signs."""
         drawn = int(self._draw(self._seed * 1_000_003 + chunk + 1, 1, 2 * _CHUNK))
         return 2 * (drawn // _CHUNK) - 1, drawn % _CHUNK
 
     @staticmethod
     def _draw(seed: int, count: int, below: int) -> Tensor:
-        random = torch.Generator()
-        random.manual_seed(seed % 2**63)
-        return torch.randint(0, below, (count,), generator=random)
+        generator = torch.Generator()
+        generator.manual_seed(seed % 2**63)
+        return torch.randint(0, below, (count,), generator=generator)
 
     def numpy(self) -> np.ndarray:
-        """(m,) float64. Local."""
+        """Return the sketch as an (m,) float64 NumPy array. Local."""
         assert self.sums_M is not None, "no part was added"
         return self.sums_M.cpu().numpy()
 
 
 class Sketches:
-    """Sums the sketches of all ranks. Collective to make.
+    """All-reduces the gradient sketches of all ranks without blocking.
+
+    Construction is collective.
 
     Args:
-        comm: All ranks; its duplicate carries nothing else.
+        comm: The communicator of all ranks; it is duplicated for these messages.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -117,14 +120,16 @@ class Sketches:
         self._handle: Handle | None = None
 
     def start(self, sketch: Sketch, batch_replica: int, batch_local: int) -> None:
-        """Collective. Send this rank's sketch without waiting; `drain` comes first.
+        """Start the non-blocking all-reduce of this rank's gradient sketch. Collective.
+
+        The previous one must have been completed with `wait_for_sums`.
 
         Args:
-            sketch: Of the sum of this rank's gradients over batch_replica.
-            batch_replica: What that sum was divided by.
-            batch_local: Samples in it; may be 0.
+            sketch: Sketch of the sum of this rank's gradients divided by `batch_replica`.
+            batch_replica: Number of samples in the step, over the ranks of the replica.
+            batch_local: Number of samples on this rank; may be 0.
         """
-        assert self._handle is None, "an earlier sketch is under way"
+        assert self._handle is None, "an earlier sketch is still in flight"
         self._message[:] = 0.0
         if batch_local:
             sum_M = sketch.numpy() * batch_replica
@@ -133,7 +138,7 @@ class Sketches:
         self._handle = self._comm.iallreduce(self._message)
 
     def drain(self) -> GroupSums | None:
-        """Collective. The sums of the sketch under way; None where there is none."""
+        """Wait for the in-flight sketch all-reduce and return its sums, or None. Collective."""
         if self._handle is None:
             return None
         self._handle.wait()

@@ -1,11 +1,9 @@
-"""Measures the gradient noise of a run while it trains, in the form that `form.py` chooses.
+"""Measure the gradient noise during training, with the estimator from `estimator_choice.py`.
 
-What is measured is the gradient of the data: before compression, clipping, decay and penalties.
-The time spent is measured too; where it is over 1 % of a step, every second, fourth, ... step is
-measured, unless `batch.measure = "on"` asks for all of them. The seconds of the halves on steps
-that are split count as computing.
-
-Holds the cost of measuring below a share of the step.
+The data gradient is measured before compression, clipping, weight decay and penalties. The time
+spent measuring is tracked too. If it exceeds 1 % of the step time, only every second, fourth, ...
+step is measured, unless `batch.measure = "on"` requires all. When a batch is split in two for the
+measurement, both halves count as compute time.
 """
 
 from __future__ import annotations
@@ -34,24 +32,25 @@ from hpctrain.transport.control_message import Sums
 from hpctrain.transport.pinned_memory import HostCopy
 
 COST_LIMIT = 0.01
-"""Share of the time of steps that measuring may take."""
+"""Maximum fraction of the step time that measuring the gradient noise may take."""
 SELDOM = 64
-"""Most steps from one measured step to the next."""
+"""Maximum number of steps between two measured steps."""
 
 
 @dataclass
 class Throttle:
-    """Keeps the cost of measuring below `COST_LIMIT`: measures every `every`-th step. Local."""
+    """Adapts how often the noise is measured, to keep its cost below `COST_LIMIT`. Local."""
 
     every: int = 1
+    """Number of steps between two measured steps."""
     share: float = 0.0
-    """Of the time of a step, over the last `_OVER` steps."""
+    """Fraction of the step time spent measuring, over the last `_OVER` steps."""
     _from: Sums | None = None
 
     _OVER: ClassVar[int] = 50
 
     def take_reduced(self, sums: Sums, ranks: int) -> None:
-        """Take in what all ranks have spent so far; equal on all of them."""
+        """Adjust the measuring interval from the all-reduced times, identically on all ranks."""
         if self._from is None:
             self._from = sums
             return
@@ -60,7 +59,7 @@ class Throttle:
         spent_s = sums.measure_s - self._from.measure_s
         self.share = spent_s / max(sums.step_s - self._from.step_s, 1e-9)
         self._from = sums
-        cost = self.share * self.every  # of measuring every step
+        cost = self.share * self.every  # the share if every step were measured
         if self.share > COST_LIMIT:
             while cost > COST_LIMIT * self.every and self.every < SELDOM:
                 self.every *= 2
@@ -69,38 +68,40 @@ class Throttle:
 
 
 PIECES_EVERY = 8
-"""Measured steps from one that is split to the next, on a single rank."""
+"""On a single rank, every this many measured steps the batch is split to estimate the noise."""
 INSIDE_EVERY = 64
-"""Measured steps from one look inside ranks of several micro-batches to the next."""
+"""Every this many measured steps, the noise between a rank's micro-batches is measured too."""
 _LOOKS = 64
-"""Looks inside the ranks that are remembered."""
+"""Number of recent within-rank noise measurements that are kept for the data skew test."""
 
 
 @dataclass
 class MeasuredStep:
-    """What is known of one step. On a GPU it may still be on its way."""
+    """One step's gradient measurements, which on a GPU may still be copying to the host."""
 
     numbers: HostCopy
-    """What `Measurement.end` was given, and what the meter found."""
+    """Host copy of the caller's extra values, followed by the measured squared norms."""
     measured: bool = False
     weight: float = 0.0
-    """Of this rank's squared gradient; 0 without samples."""
+    """Factor that converts this rank's squared gradient norm to b |g|²; 0 without samples."""
     pieces: int = 0
-    """Micro-batches that were measured one by one."""
+    """Number of micro-batches that were measured individually."""
     mean_sq: HostCopy | None = None
-    """Of the gradient that the exchange left."""
+    """Squared norm of the mean gradient after the gradient exchange."""
 
 
 class Measurement:
-    """The gradient noise of one run. Collective to make.
+    """Measures gradient statistics during training steps and maintains the noise estimate.
+
+    Construction is collective.
 
     Args:
-        form: From `choose_form`.
-        comm: All ranks.
+        form: The estimator to use, from `choose_form`.
+        comm: The communicator of all ranks.
         flat: The model.
-        seed: Of the sketches; equal on all ranks.
-        sketch_every: Measured steps from one sketch to the next.
-        throttled: Whether to measure less often where it costs too much.
+        seed: Seed of the sketches; identical on all ranks.
+        sketch_every: Number of measured steps between two sketches.
+        throttled: Measure less often if measuring takes too much time.
     """
 
     def __init__(
@@ -121,31 +122,39 @@ class Measurement:
         self._arrived: GroupSums | None = None
         self._measuring = False
         self.step = MeasuredStep(HostCopy(torch.empty(0)))
-        """The one that `read` and what comes after it speak of: the last one, unless it is set."""
+        """The step that `read` and the methods after it refer to: the latest one, unless the caller
+        assigns another.
+        """
         self._average = NoiseAverage()
         self._skew: DataSkew | None = None
         self._looks: deque[tuple[float, float]] = deque(maxlen=_LOOKS)
-        """(noise between ranks, noise inside them) of the last looks inside."""
+        """The recent (between-rank, within-rank) noise measurements."""
         self._throttle = Throttle()
         self.latest: GroupSums | None = None
-        """The last measured step's own."""
+        """Gradient statistics of the last measured step, without averaging."""
         self.samples = 0
-        """Of the last step over the ranks of the replica, measured or not."""
+        """Number of samples in the last step over the replica's ranks, whether measured or not."""
 
     @property
     def seconds(self) -> float:
-        """Spent measuring since the start, on this rank."""
+        """Total seconds that this rank has spent measuring the gradient noise."""
         return self._meter.seconds
 
     def estimate(self) -> NoiseEstimate | None:
-        """The noise as known now; None before it is. Local, on all ranks equal up to rounding."""
+        """Return the current gradient noise estimate, or None if there are too few steps.
+
+        The result is identical on all ranks up to rounding. Local.
+        """
         began = time.perf_counter()
-        found = self._average.estimate()
+        estimate = self._average.estimate()
         self._meter.seconds += time.perf_counter() - began
-        return found
+        return estimate
 
     def begin(self, step: int, batch: Batch) -> MicroBatches | tuple[()]:
-        """A step begins; the micro-batches to take it in. Collective when a sketch ends."""
+        """Start measuring this step if one is due, and return the micro-batches to run.
+
+        On a single rank this may split the batch in two. Collective when it completes a sketch.
+        """
         every = self._throttle.every
         nth, rest = divmod(step, every)
         pieces = (self.form == "pieces" and nth % PIECES_EVERY == 0) or (
@@ -163,51 +172,54 @@ class Measurement:
                 self._arrived = None
             self._sketch = Sketch(self._seed * 1_000_003 + step)
         self._meter.begin(batch.batch_replica, pieces=pieces, sketch=self._sketch)
-        whole = batch.micro_batches
+        micro_batches = batch.micro_batches
         divides = self.form == "pieces" and batch.batch_local > 3  # a half has 2 samples or more
-        if divides and isinstance(whole, MicroBatches) and len(whole) == 1:
-            return whole.halved()
-        return whole
+        if divides and isinstance(micro_batches, MicroBatches) and len(micro_batches) == 1:
+            return micro_batches.halved()
+        return micro_batches
 
     def piece(self, samples: int) -> None:
-        """The next backward pass is of so many samples. Local."""
+        """Declare the number of samples in the next backward pass. Local."""
         self._meter.piece(samples)
 
-    def end(self, batch: Batch, along: Tensor) -> None:
-        """Backward is over; what `read` returns is on its way. Collective when a sketch starts.
+    def end(self, batch: Batch, extras: Tensor) -> None:
+        """Finish measuring after the last backward pass and start copying results to the host.
+
+        Collective when it starts the all-reduce of a sketch.
 
         Args:
-            batch: Of the step.
-            along: (N,) float64 numbers on the device that are read at the same time.
+            batch: The step's batch.
+            extras: (N,) float64 values on the device to copy to the host in the same transfer.
         """
         self.samples = batch.batch_replica
         if self._measuring:
-            along = torch.cat([along, self._meter.end()])
+            extras = torch.cat([extras, self._meter.end()])
         weight = batch.batch_replica**2 / batch.batch_local if batch.batch_local else 0.0
-        self.step = MeasuredStep(HostCopy(along), self._measuring, weight, self._meter.pieces)
+        self.step = MeasuredStep(HostCopy(extras), self._measuring, weight, self._meter.pieces)
         if self._sketches is not None and self._sketch is not None:
             self._sketches.start(self._sketch, batch.batch_replica, batch.batch_local)
             self._sketch = None
 
     def after_exchange(self, *, needed: bool = False) -> Tensor | None:
-        """Local. The exchange has left the mean gradient in the flat one.
+        """Measure the squared norm of the mean gradient after the gradient exchange. Local.
 
         Args:
-            needed: Whether its length is wanted in any case.
+            needed: Compute it even if the noise measurement does not need it.
 
         Returns:
-            (1,) float64 on its device, its squared length; None where it is not measured.
+            The squared norm as (1,) float64 on the gradient's device; None if it is not computed.
         """
         if not needed and not (self._measuring and self.form == "groups"):
             return None
-        found = self._meter.mean_sq()
-        self.step.mean_sq = HostCopy(found)
-        return found
+        square = self._meter.mean_sq()
+        self.step.mean_sq = HostCopy(square)
+        return square
 
     def read(self) -> tuple[list[float], Squares]:
-        """Local. What `end` was given, and what this rank says of its gradient.
+        """Return the extra values passed to `end_backward` and this rank's gradient norm sums.
 
-        On a GPU the host waits here, once: for the exchange if `after_exchange` came first.
+        On a GPU this is the one host sync, which includes waiting for the gradient exchange if
+        `after_exchange` was called first. Local.
         """
         step = self.step
         if step.mean_sq is not None:
@@ -215,25 +227,27 @@ class Measurement:
         numbers: list[float] = step.numbers.read().tolist()
         if not step.measured:
             return numbers, Squares()
-        *along, whole_sq, piece_sq = numbers
+        *extras, rank_sq, piece_sq = numbers
         if self.form == "sketch" or not step.weight:
-            return along, Squares()
-        return along, Squares(1.0, step.weight * whole_sq, step.pieces, piece_sq)
+            return extras, Squares()
+        return extras, Squares(1.0, step.weight * rank_sq, step.pieces, piece_sq)
 
     @property
     def mean_is_finite(self) -> bool:
-        """Whether the gradient that the exchange left is free of inf and NaN, as far as known."""
+        """False if the exchanged gradient's norm was measured and is inf or NaN, else True."""
         return self.step.mean_sq is None or math.isfinite(self.step.mean_sq.read())
 
     def sums_after_exchange(self, sums: Sums, samples: int) -> GroupSums | None:
-        """What a step's ranks add up to. Local, after `after_exchange`.
+        """Add a step's all-reduced gradient statistics to the noise estimate, and return them.
+
+        Call it after `after_exchange`. Local.
 
         Args:
-            sums: What the ranks of the replica said of the step.
-            samples: Of the step.
+            sums: The step's statistics, summed over the ranks of the replica.
+            samples: Number of samples in the step.
 
         Returns:
-            None where it was not measured so.
+            None if the step was not measured by ranks or micro-batches.
         """
         if not self.step.measured or self.form in ("off", "sketch"):
             return None
@@ -246,27 +260,30 @@ class Measurement:
         if self.form == "groups":
             assert self.step.mean_sq is not None, "after_exchange comes first"
             mean_sq = float(self.step.mean_sq.read())
-        found = GroupSums(groups, samples, weighted_sq, mean_sq)
-        self._take(found)
+        group_sums = GroupSums(groups, samples, weighted_sq, mean_sq)
+        self._take(group_sums)
         if self.form == "groups" and sums.pieces > groups:
-            inside = within_ranks(sums.piece_weighted_sq, weighted_sq, sums.pieces, groups)
-            self._looks.append((found.moments()[0], inside))
+            within = within_ranks(sums.piece_weighted_sq, weighted_sq, sums.pieces, groups)
+            self._looks.append((group_sums.moments()[0], within))
             self._compare()
-        return found
+        return group_sums
 
     def take_reduced(self, sums: Sums) -> None:
-        """Take in what all ranks have spent. Local."""
+        """Adjust how often the noise is measured, from the all-reduced measuring times. Local."""
         if self._throttled:
             self._throttle.take_reduced(sums, self.comm.size)
 
     def finish_pending(self) -> None:
-        """Collective. Wait for the sketch under way, if any; it counts when the next one is due."""
-        found = self._sketches.drain() if self._sketches is not None else None
-        if found is not None and found.groups >= 2:
-            self._arrived = found
+        """Wait for the in-flight sketch all-reduce, if any. Collective.
+
+        Its result enters the estimate only when the next sketch is due.
+        """
+        sums = self._sketches.drain() if self._sketches is not None else None
+        if sums is not None and sums.groups >= 2:
+            self._arrived = sums
 
     def tally(self) -> dict[str, float | None]:
-        """Numbers for metrics.jsonl. Local."""
+        """Return the gradient noise metrics for metrics.jsonl. Local."""
         estimate = self.estimate()
         if estimate is None:
             return {}
@@ -282,7 +299,7 @@ class Measurement:
         }
 
     def remarks(self) -> list[str]:
-        """Warnings for people. Local."""
+        """Return a warning for the user if the ranks' data distributions differ. Local."""
         if self._skew is None or not self._skew.skewed:
             return []
         return [
@@ -291,18 +308,18 @@ class Measurement:
         ]
 
     def state(self) -> State:
-        """Local, after `finish_pending`."""
-        looks = torch.tensor(list(self._looks), dtype=torch.float64).view(-1, 2)
+        """Return the measurement history for the checkpoint; call after `finish_pending`. Local."""
+        history = torch.tensor(list(self._looks), dtype=torch.float64).view(-1, 2)
         counters: dict[str, Counter] = {"every": self._throttle.every}
         for name, sums in (("arrived", self._arrived), ("latest", self.latest)):
             if sums is not None:
                 counters |= {f"{name}.{key}": value for key, value in asdict(sums).items()}
-        here = State({"looks": Placed(looks)}, counters)
+        state = State({"looks": Placed(history)}, counters)
         average = State.nested({"average": self._average.state()})
-        return State(here.tensors | average.tensors, here.counters | average.counters)
+        return State(state.tensors | average.tensors, state.counters | average.counters)
 
     def load_state(self, state: State) -> None:
-        """Local."""
+        """Restore the measurement history and the measuring interval from a checkpoint. Local."""
         self._average.load_state(state.below("average"))
         self._looks.clear()
         self._looks.extend((b, i) for b, i in state.tensors["looks"].tensor.tolist())
@@ -312,13 +329,13 @@ class Measurement:
         self.latest = _group_sums(state.below("latest"))
 
     def _compare(self) -> None:
-        """Whether ranks see unlike data, as far as the looks tell."""
-        between_n, inside_n = np.array(self._looks).reshape(-1, 2).T
-        self._skew = data_skew(between_n, inside_n)
+        """Re-estimate the data skew from the recent between-rank and within-rank noise."""
+        between_n, within_n = np.array(self._looks).reshape(-1, 2).T
+        self._skew = data_skew(between_n, within_n)
 
-    def _take(self, found: GroupSums) -> None:
-        self._average.add(found)
-        self.latest = found
+    def _take(self, sums: GroupSums) -> None:
+        self._average.add(sums)
+        self.latest = sums
 
 
 def _group_sums(state: State) -> GroupSums | None:

@@ -1,22 +1,23 @@
-"""The gradient of every single sample, by torch.func: exact, and costly.
+"""Exact per-sample gradients, computed with torch.func.
 
-    g_i = gradient of the loss of sample i alone at the present parameters, i = 1..B
+    g_i = gradient of the loss of sample i alone at the current parameters, i = 1..B
 
-Backward of a whole batch only gives their sum. Here `vmap(grad(functional_call))` gives each one,
-and holds them all at once: B x P numbers. `chunk` bounds that: the samples are taken so many at a
-time, whatever their number.
+An ordinary backward pass gives only their sum. `vmap(grad(functional_call))` gives each one and
+holds all B x P numbers at once, so `chunk` limits the number of samples processed together.
 
-A cost of 4 to 60 times the plain gradient, by model and batch; group means (estimate.py) tell
-nearly as much for next to nothing. This is for whole-set measurements, for tables by layer and as
-the exact value that estimators are compared with.
+This costs 4 to 60 times as much as the ordinary gradient, depending on the model and the batch
+size. Group means (estimate.py) give nearly the same information at almost no cost. Per-sample
+gradients serve full-dataset measurements, per-layer reports, and as the reference for testing
+estimators.
 
-The module keeps its mode. Where it draws at random (dropout in training mode) every sample draws
-for itself, and that noise counts as part of the sample's gradient. Batch normalisation is refused
-in either mode: with it the loss of a sample depends on the others in its batch, so there is no
-gradient of that sample alone. (DiveBatch's code switches it to its running statistics for this
-backward, which then belongs to another loss than the one that is trained.)
+The module keeps its train or eval mode. Random layers (dropout in training mode) sample
+independently for each sample, and that noise counts as part of its gradient. Batch normalization is
+rejected in both modes: it makes a sample's loss depend on the rest of the batch, so its gradient is
+not defined. (DiveBatch's code switches to the running statistics for this backward pass, which
+differentiates a different loss than the one trained.)
 
-Attention takes torch's plain kernel here, the only one that vmap can map: (T, T) numbers per head.
+Attention uses torch's math kernel, the only one that vmap supports; it holds (T, T) numbers per
+head.
 """
 
 from __future__ import annotations
@@ -34,30 +35,30 @@ from hpctrain.data.nested_batch import Nested, Part, map_tensors, tensors_of
 from hpctrain.errors import ConfigError
 
 SampleLoss = Callable[[nn.Module, Part, Part], Tensor]
-"""(module, inputs (B, ...), targets (B, ...)) -> the loss of each sample, (B,)."""
+"""A function from (module, inputs (B, ...), targets (B, ...)) to the (B,) per-sample losses."""
 
 CHUNK_FLOATS = 1 << 24
-"""Numbers held at once unless told otherwise: 64 MiB in float32."""
+"""Default number of gradient elements held in memory at once: 64 MiB in float32."""
 
 
 @dataclass(frozen=True)
 class Gradients:
-    """The gradients of some samples, by parameter."""
+    """The per-sample gradients of a batch, as one tensor for each model parameter."""
 
     parts: dict[str, Tensor]
-    """{name: (B, *shape of the parameter)}."""
+    """Maps each parameter name to its (B, *parameter shape) per-sample gradients."""
 
     def squares(self) -> Tensor:
-        """|g_i|² by sample and parameter, (B, L) float64. Local, pure."""
+        """Return the (B, L) float64 squared gradient norms by sample and parameter. Local, pure."""
         rows = [g.flatten(1).square().sum(1, dtype=torch.float64) for g in self.parts.values()]
         return torch.stack(rows, 1)
 
     def total(self) -> Tensor:
-        """sum_i g_i over the samples, flat in the order of `parts`, (P,) float64. Local, pure."""
+        """Return the sum of the per-sample gradients as a flat (P,) float64 vector. Local, pure."""
         return torch.cat([g.sum(0, dtype=torch.float64).flatten() for g in self.parts.values()])
 
     def products(self, other: Gradients) -> Tensor:
-        """g_i . h_j for all pairs, (B, B') float64. Local, pure."""
+        """Return the (B, B') float64 inner products with another batch's gradients. Local, pure."""
         total = torch.zeros((), dtype=torch.float64)
         for name, g in self.parts.items():
             total = total + g.flatten(1).double() @ other.parts[name].flatten(1).double().T
@@ -65,14 +66,14 @@ class Gradients:
 
 
 class PerSample:
-    """Takes per-sample gradients of one module under one loss. Every method is local.
+    """Computes per-sample gradients of a module under a loss function with `vmap`. Local.
 
     Args:
-        module: Trainable parameters are those with `requires_grad`; a tied one counts once.
-        loss: Each sample's loss, a function of that sample and the parameters only.
+        module: The model. Parameters with `requires_grad` count, and tied ones count once.
+        loss: Returns each sample's loss, which must depend only on that sample and the parameters.
 
     Raises:
-        ConfigError: the module has batch normalisation, or nothing to train.
+        ConfigError: the module has batch normalization, or no trainable parameters.
     """
 
     def __init__(self, module: nn.Module, loss: SampleLoss) -> None:
@@ -84,20 +85,20 @@ class PerSample:
 
     @property
     def names(self) -> list[str]:
-        """The trainable parameters, in the order of every result."""
+        """Names of the trainable parameters, in the order that all results use."""
         return list(self._names)
 
     @property
     def sizes(self) -> list[int]:
-        """Their numbers of entries; P together."""
+        """Number of elements of each trainable parameter; P in total."""
         return [p.numel() for p in self._parameters().values()]
 
     def chunk(self, floats: int = CHUNK_FLOATS) -> int:
-        """How many samples hold at most so many numbers; at least one."""
+        """Return how many samples' gradients fit into `floats` elements; at least one."""
         return max(1, floats // sum(self.sizes))
 
     def gradients(self, inputs: Part, targets: Part) -> Gradients:
-        """The gradients of all these samples at once. Leaves `.grad` and parameters alone.
+        """Compute the gradient of each sample in a batch, without modifying `.grad`.
 
         Args:
             inputs: (B, ...), B >= 1.
@@ -109,17 +110,19 @@ class PerSample:
         parameters = {name: p.detach() for name, p in self._parameters().items()}
         tensors = [*_tensors(inputs), *_tensors(targets)]
 
-        def one(parameters: dict[str, Tensor], *of_sample: Tensor) -> Tensor:
+        def sample_loss(parameters: dict[str, Tensor], *of_sample: Tensor) -> Tensor:
             rest = iter(of_sample)
             renamed = {f"module.{name}": p for name, p in parameters.items()}
             batch_of_one = (_refilled(inputs, rest), _refilled(targets, rest))
             loss_1: Tensor = functional_call(self._whole, renamed, batch_of_one)
             return loss_1[0]
 
-        each = vmap(grad(one), in_dims=(None, *[0] * len(tensors)), randomness="different")
+        grad_fn = vmap(
+            grad(sample_loss), in_dims=(None, *[0] * len(tensors)), randomness="different"
+        )
         try:
             with sdpa_kernel(SDPBackend.MATH):
-                parts = each(parameters, *tensors)
+                parts = grad_fn(parameters, *tensors)
         except RuntimeError as error:
             raise ConfigError(
                 "the gradient of single samples cannot be taken of this model; its forward pass "
@@ -129,13 +132,16 @@ class PerSample:
         return Gradients(parts)
 
     def chunks(self, inputs: Part, targets: Part, chunk: int | None = None) -> Iterator[Gradients]:
-        """The same, `chunk` samples at a time, in order; by default as many as `chunk()` says."""
+        """Yield per-sample gradients in order, `chunk` samples at a time (default: `chunk()`)."""
         size = chunk or self.chunk()
-        for one, other in zip(inputs.split(size), targets.split(size), strict=True):
-            yield self.gradients(one, other)
+        for x, y in zip(inputs.split(size), targets.split(size), strict=True):
+            yield self.gradients(x, y)
 
     def squared_norms(self, inputs: Part, targets: Part, chunk: int | None = None) -> Tensor:
-        """|g_i|² by sample and parameter, (B, L) float64; `.sum(1)` is of the whole gradient."""
+        """Return the (B, L) float64 squared gradient norms by sample and parameter tensor.
+
+        `.sum(1)` gives the squared norm of each sample's full gradient.
+        """
         return torch.cat([part.squares() for part in self.chunks(inputs, targets, chunk)])
 
     def _parameters(self) -> dict[str, nn.Parameter]:
@@ -144,10 +150,10 @@ class PerSample:
 
 
 class _Loss(nn.Module):
-    """Module and loss as one forward pass: what `functional_call` can call."""
+    """Wraps a module and its loss in one forward pass, so that `functional_call` can run both."""
 
     def __init__(self, module: nn.Module, loss: SampleLoss) -> None:
-        # Not train or eval: a new parent must not touch the mode of what it holds.
+        # Do not call train() or eval() here: the wrapped module must keep its mode.
         super().__init__()
         self.module, self.loss = module, loss
 
@@ -161,17 +167,17 @@ def _tensors(part: Part) -> list[Tensor]:
 
 
 def _refilled(part: Part, tensors: Iterator[Tensor]) -> Part:
-    """The same nesting as a batch of one, of these tensors of one sample."""
+    """Rebuild the nested structure of `part` as a batch of one from one sample's tensors."""
     if isinstance(part, Nested):
         return Nested(map_tensors(part.tree, lambda _: next(tensors)[None]), 1)
     return next(tensors)[None]
 
 
 def refuse_batch_norm(module: nn.Module) -> None:
-    """Local.
+    """Check that a module has no batch normalization, which per-sample gradients rule out. Local.
 
     Raises:
-        ConfigError: the module has batch normalisation; names the first.
+        ConfigError: it has; the message names the first such layer.
     """
     for name, part in module.named_modules():
         if isinstance(part, torch_compat.BatchNormBase):

@@ -1,40 +1,38 @@
-"""The gradient noise of a run over many steps: B_S with an interval, from single steps' sums.
+"""Average single-step gradient statistics into an estimate of B_S with a confidence interval.
 
     B_S = 1 + sum_t w_t s2_t / m_t / sum_t w_t mu2_t / m_t     over a window of the latest steps t
     w_t = B_t (K_t - 1) / K_t
     m_t = mean over the 16 steps before t of s2 + mu2, the mean square of a sample's gradient
 
-A ratio of averages, never an average of ratios: mu2_t is negative in many a single step.
+This is a ratio of averages, not an average of ratios, because mu2_t is often negative.
 
-m_t      keeps early, large gradients from outweighing the later ones. It knows only earlier steps,
-         so both averages stay unbiased; the first 16 steps, which have none, take the other steps
-         of these 16.
-B_t, K_t the variance of mu2_t is proportional to K / ((K - 1) B²) far below B_S and to 1 / B far
-         above it; the weight stands between the inverses.
-window   The last 16, 32, 64, ..., 4096 steps, and all that are remembered. From the shortest on,
-         the first whose interval reaches over no more than a factor of NARROW is taken, and if
-         there is none, the one with the smallest error of mu2 / s2. A window whose ratio lies
-         outside the interval of a shorter one holds steps that no longer apply: it and all longer
-         ones are left out.
-lag      A window tells of its middle. The difference of its halves, as far as it stands out of
-         their noise, is what B_S has moved since; the estimate moves by it and the interval is
-         extended to contain both.
-interval Fieller's, 90 %, over 16 blocks of equal weight (`interval.py`).
+m_t      keeps early, large gradients from outweighing later ones. It depends only on earlier steps,
+         so both averages stay unbiased. Each of the first 16 steps uses the other 15.
+B_t, K_t The variance of mu2_t is proportional to K / ((K - 1) B²) far below B_S and to 1 / B far
+         above it. The weight lies between the two inverses.
+window   The candidates are the last 16, 32, 64, ..., 4096 steps, and all stored steps. We use the
+         shortest whose interval spans at most a factor of `NARROW`, or else the one with the
+         smallest error of mu2 / s2. A window whose ratio lies outside a shorter one's interval
+         contains outdated steps, so it and all longer ones are excluded.
+lag      A window describes its midpoint. The difference between its halves, if it exceeds their
+         noise, estimates how far B_S has drifted since. The estimate is shifted by it, and the
+         interval is extended to contain both values.
+interval Fieller's, 90 %, over 16 blocks of equal weight (`confidence_interval.py`).
 
-Where mu2 does not stand out of the noise, or the interval reaches over more than a factor of
-WIDEST, the estimate is not `resolved`: it says "at least", with a one-sided 95 % bound.
+If mu2 is not distinguishable from noise, or the interval spans more than a factor of `WIDEST`, the
+estimate is not `resolved` and only gives a one-sided 95 % lower bound.
 
-The steps of an epoch draw without replacement, and no correction is made for it. At parameters that
-do not depend on a fixed set of n samples, its own B_S would be n B_S / (n - 1 + B_S); those of a
-training do depend on it, and the uncorrected number is the nearer one there.
+The steps of an epoch sample without replacement, and we do not correct for that. At parameters that
+do not depend on a fixed set of n samples, that set's B_S would be n B_S / (n - 1 + B_S). Trained
+parameters do depend on it, and for them the uncorrected value is closer.
 
-Source: the moments, `estimate.py`; the choice of the window, after Goldenshluger and Nemirovski,
-"On spatially adaptive estimation of nonparametric regression", Math. Methods Stat. 6, 1997, who
-intersect intervals of growing windows. Difference: the point estimate of the longer window has to
-lie within the intervals of the shorter ones, which notices a drift earlier than two intervals
-coming apart.
-Windows, not exponential averages: at equal variance their mean age is equal, blocks of equal weight
-are blocks of equal length, and what has left the window has left no trace.
+Source: for the moments, see `estimate.py`. The choice of the window follows Goldenshluger and
+Nemirovski, "On spatially adaptive estimation of nonparametric regression", Math. Methods Stat. 6,
+1997, who intersect the intervals of growing windows. Difference: the longer window's point estimate
+must lie within the shorter ones' intervals, which detects drift earlier than disjoint intervals.
+
+We use windows rather than exponential averages: at equal variance their mean age is the same,
+blocks of equal weight have equal length, and steps outside the window have no influence.
 """
 
 from __future__ import annotations
@@ -49,10 +47,10 @@ from hpctrain.noise.estimate import GroupSums, NoiseEstimate
 from hpctrain.state import Placed, State
 
 REMEMBERED = 4096
-"""Steps; also the longest window."""
+"""Number of measured steps that are stored, which is also the longest averaging window."""
 SHORTEST = 16
 FEWEST = 8
-"""Measured steps before the first estimate."""
+"""Number of measured steps needed before the first noise estimate."""
 NARROW = 3.0
 WIDEST = 4.0
 
@@ -60,24 +58,23 @@ _MEAN_SQUARE_STEPS = 16
 
 
 class NoiseAverage:
-    """Averages of s2 and mu2 over as many of the latest steps as their noise asks for.
+    """Averages the gradient moments s2 and mu2 over an adaptively chosen window of steps.
 
     Attributes:
-        skipped: sums left out because they were not finite.
+        skipped: Number of steps that were ignored because their statistics were not finite.
     """
 
     def __init__(self) -> None:
-        """Local."""
         self._rows = np.zeros((2 * REMEMBERED, 3))
-        """s2, mu2 and w of each step, oldest first."""
+        """The (s2, mu2, weight) of each measured step, oldest first."""
         self._end = 0
         self.skipped = 0
 
     def add(self, sums: GroupSums) -> None:
-        """Note a measured step. Local. Sums that are not finite are skipped and counted.
+        """Add one step's gradient statistics; non-finite ones are skipped and counted. Local.
 
         Raises:
-            ValueError: fewer than two groups.
+            ValueError: the step has fewer than two groups.
         """
         s2, mu2 = sums.moments()
         if not (math.isfinite(s2) and math.isfinite(mu2)):
@@ -91,30 +88,30 @@ class NoiseAverage:
         self._end += 1
 
     def estimate(self) -> NoiseEstimate | None:
-        """B_S of the present parameters. Local, and changes nothing.
+        """Estimate B_S at the current parameters, without changing any state. Local.
 
-        None before FEWEST measured steps, and while all gradients are zero.
+        Returns None before `FEWEST` steps have been measured, and while all gradients are zero.
         """
         s2_n, mu2_n, weight_n = self._recent().T
         n = len(s2_n)
         if n < FEWEST:
             return None
         square_n, latest = mean_squares(s2_n + mu2_n)
-        known = square_n > 0.0
-        if not known[-SHORTEST:].any():
+        nonzero = square_n > 0.0
+        if not nonzero[-SHORTEST:].any():
             return None
-        scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=known)
+        scale_n = np.divide(1.0, square_n, out=np.zeros(n), where=nonzero)
         starts = windows(n)
-        ratio = ratio_of(weight_n * known, s2_n * scale_n, mu2_n * scale_n, starts)
+        ratio = ratio_of(weight_n * nonzero, s2_n * scale_n, mu2_n * scale_n, starts)
         return choose(ratio, n - starts, latest)
 
     def state(self) -> State:
-        """(REMEMBERED or fewer, 3) steps, oldest first. Local."""
+        """Return the stored (s2, mu2, weight) rows, oldest first, for the checkpoint. Local."""
         rows = torch.from_numpy(self._recent().copy())
         return State({"steps": Placed(rows)}, {"skipped": self.skipped})
 
     def load_state(self, state: State) -> None:
-        """Local."""
+        """Restore the stored steps from a checkpoint. Local."""
         rows = state.tensors["steps"].tensor.numpy()
         self._end = len(rows)
         self._rows[: self._end] = rows
@@ -125,10 +122,12 @@ class NoiseAverage:
 
 
 def mean_squares(square_n: Array) -> tuple[Array, float]:
-    """m_t of every step, and what it will be for the next one. Local, pure.
+    """Return each step's normalizer m_t, the mean of s2 + mu2 over the 16 preceding steps.
+
+    The second result is the normalizer of the next step. Local, pure.
 
     Args:
-        square_n: (n,) s2 + mu2 by step, n > 1.
+        square_n: (n,) s2 + mu2 at each step, n > 1.
     """
     n = len(square_n)
     first = min(_MEAN_SQUARE_STEPS, n)
@@ -138,43 +137,48 @@ def mean_squares(square_n: Array) -> tuple[Array, float]:
 
 
 def windows(n: int) -> Places:
-    """First steps of the windows, shortest window first; the last is all n steps. Local, pure."""
+    """Return the first step of each averaging window, shortest first; the last covers all n.
+
+    Local, pure.
+    """
     lengths = [SHORTEST << k for k in range(n.bit_length()) if SHORTEST << k < n]
     return n - np.array([*lengths, n])
 
 
 def choose(ratio: Ratio, lengths: Places, unit: float) -> NoiseEstimate:
-    """The shortest window that is narrow enough, or else the surest. Local, pure.
+    """Estimate B_S from the shortest window with a narrow interval, else the most precise one.
+
+    Local, pure.
 
     Args:
-        ratio: s2 over mu2 in each window, shortest first.
-        lengths: (windows,) steps.
-        unit: What 1 stands for in the averages of `ratio`.
+        ratio: The ratio s2 / mu2 in each window, shortest first.
+        lengths: (windows,) the number of steps in each window.
+        unit: The normalizer that converts the averages in `ratio` back to squared gradients.
     """
-    moved = np.exp(ratio.shift)
-    low = 1.0 + ratio.low * np.minimum(moved, 1.0)
-    high = 1.0 + ratio.high * np.maximum(moved, 1.0)
-    mu2 = ratio.bottom / moved
+    drift = np.exp(ratio.shift)
+    low = 1.0 + ratio.low * np.minimum(drift, 1.0)
+    high = 1.0 + ratio.high * np.maximum(drift, 1.0)
+    mu2 = ratio.bottom / drift
     with np.errstate(divide="ignore", invalid="ignore"):
         b_s = 1.0 + np.where(mu2 > 0.0, np.maximum(ratio.top, 0.0) / mu2, np.inf)
-    at_least, at_most, taken = 0.0, np.inf, 0
+    at_least, at_most, best = 0.0, np.inf, 0
     for window in range(len(lengths)):
-        here = b_s[window] if ratio.resolved[window] else at_least
-        if not at_least <= here <= at_most or low[window] > at_most:
+        point = b_s[window] if ratio.resolved[window] else at_least
+        if not at_least <= point <= at_most or low[window] > at_most:
             break
         narrow = high[window] <= NARROW * low[window]
-        if narrow or ratio.error[window] < ratio.error[taken]:
-            taken = window
+        if narrow or ratio.error[window] < ratio.error[best]:
+            best = window
         if narrow:
             break
         at_least, at_most = max(at_least, low[window]), min(at_most, high[window])
-    resolved = bool(high[taken] <= WIDEST * low[taken])
+    resolved = bool(high[best] <= WIDEST * low[best])
     return NoiseEstimate(
-        b_s=float(b_s[taken]),
-        low=float(low[taken]),
-        high=float(high[taken]) if resolved else math.inf,
+        b_s=float(b_s[best]),
+        low=float(low[best]),
+        high=float(high[best]) if resolved else math.inf,
         resolved=resolved,
-        s2=unit * float(ratio.top[taken]),
-        mu2=unit * float(mu2[taken]),
-        steps=int(lengths[taken]),
+        s2=unit * float(ratio.top[best]),
+        mu2=unit * float(mu2[best]),
+        steps=int(lengths[best]),
     )

@@ -1,4 +1,12 @@
-"""What is added to loss, gradient or update: the tables `[[regulariser]]`, one file per `kind`."""
+"""Regularizers that act on the gradient or the parameters in each step: `[[regulariser]]`.
+
+sam.py            sharpness-aware minimization
+spectral.py       spectral norm penalty
+wasserstein.py    penalty on drift from the initial weight distribution
+noise.py          Gaussian gradient noise
+config.py         the `[[regulariser]]` configuration sections
+regularisers.py   the `Regulariser` base class; start here to add a regularizer
+"""
 
 from __future__ import annotations
 
@@ -26,18 +34,24 @@ __all__ = [
 
 
 def require_fit(regularisers: Sequence[RegulariserConfig], gives: str) -> None:
-    """Check the tables against each other and the exchange's `gives`. Local, pure.
+    """Check that no regularizer appears twice and that each suits the gradient exchange.
+
+    Local, pure.
+
+    Args:
+        regularisers: The [[regulariser]] sections.
+        gives: The value of `exchange.gives`: "gradient" or "update".
 
     Raises:
-        ValueError: with what is allowed.
+        ValueError: the combination is not supported; the message says what is allowed.
     """
-    for kind, times in Counter(table.label for table in regularisers).items():
+    for kind, times in Counter(config.label for config in regularisers).items():
         if times > 1:
-            raise ValueError(f'[[regulariser]] kind = "{kind}" stands {times} times; give it once')
-    for table in regularisers:
-        if table.adjusts_gradient and gives == "update":
+            raise ValueError(f'[[regulariser]] kind = "{kind}" appears {times} times; keep one')
+    for config in regularisers:
+        if config.adjusts_gradient and gives == "update":
             raise ValueError(
-                f'[[regulariser]] kind = "{table.kind}" adds to the summed gradient before the '
+                f'[[regulariser]] kind = "{config.kind}" adds to the summed gradient before the '
                 'optimiser\'s step, and an exchange with gives = "update" has made its update by '
                 'then: set exchange.gives = "gradient", or exchange.kind = "dense"'
             )

@@ -1,6 +1,7 @@
-"""What a table [[regulariser]] may say: a class per `kind`, whose fields are its keys.
+"""Configuration classes of the `[[regulariser]]` sections: one class per `kind`.
 
-A table loads no torch. It imports what it builds when it builds it; what that does is told there.
+This module does not import torch. Each class imports its implementation in `build`, and the
+implementation's module describes the algorithm.
 """
 
 from __future__ import annotations
@@ -18,115 +19,116 @@ if TYPE_CHECKING:
 
 
 class RegulariserTable(Method):
-    """Keys of every [[regulariser]] table."""
+    """Base class of the `[[regulariser]]` configuration sections."""
 
     adjusts_gradient: ClassVar[bool] = True
-    """Whether it adds to the summed gradient, and so needs an exchange that leaves one."""
+    """True if the regularizer adds to the all-reduced gradient, so the exchange must produce a
+    gradient and not an update.
+    """
 
     @property
     def draws_on_device(self) -> bool:
-        """Whether the ranks of a replica must draw the same normal numbers on their devices."""
+        """True if a replica's ranks must generate identical random numbers on their devices."""
         return False
 
     @abstractmethod
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
-        """Local. At work on one model.
+        """Create the regularizer that this section configures, for one model. Local.
 
         Args:
             flat: The model, at its initial parameters.
-            replica_seed: Equal on the ranks of a replica.
+            replica_seed: A seed that is identical on the ranks of a replica.
         """
 
 
 class Sam(RegulariserTable):
-    """[[regulariser]] kind = "sam"."""
+    """Configuration of sharpness-aware minimization (SAM): [[regulariser]] kind = "sam"."""
 
     kind: Literal["sam"] = "sam"
-    """Sharpness-aware minimisation."""
+    """Compute the gradient at perturbed parameters (sharpness-aware minimization)."""
     form: Literal["ascent", "average"] = "ascent"
-    """Step towards the worst neighbour, or a random one."""
+    """Perturb the parameters along the gradient (worst case), or in a random direction."""
     rho: float = Field(default=0.05, gt=0.0)
-    """Length of that step."""
+    """Norm of the parameter perturbation."""
 
     adjusts_gradient: ClassVar[bool] = False
 
     @property
     def draws_on_device(self) -> bool:
-        """For a random neighbour."""
+        """True if the perturbation is random, since all ranks must then generate the same one."""
         return self.form == "average"
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
-        """Local. At work on one model."""
+        """Create the sharpness-aware minimization regularizer for one model. Local."""
         from hpctrain.regularise.sam import Perturbation
 
         return Perturbation(self, flat, replica_seed)
 
 
 class Spectral(RegulariserTable):
-    """[[regulariser]] kind = "spectral"."""
+    """Configuration of spectral regularization: [[regulariser]] kind = "spectral"."""
 
     kind: Literal["spectral"] = "spectral"
-    """Draw each layer's largest singular value to one, so that later tasks can still be learned."""
+    """Pull each layer's largest singular value towards one, so that later tasks can still be
+    learned.
+    """
     strength: float = Field(default=1e-3, gt=0.0)
-    """What R is multiplied by in the loss."""
+    """Weight of the spectral penalty in the loss."""
     power: int = Field(default=2, ge=1)
-    """k: the larger, the steeper beyond one and the flatter near zero."""
-
-    adjusts_gradient: ClassVar[bool] = True
+    """Exponent k of the singular value; a larger k makes the penalty steeper above one and flatter
+    near zero.
+    """
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
-        """Local. At work on one model; `replica_seed` is not used."""
+        """Create the spectral penalty for one model; `replica_seed` is not used. Local."""
         from hpctrain.regularise.spectral import SpectralPenalty
 
         return SpectralPenalty(self, flat)
 
 
 class Wasserstein(RegulariserTable):
-    """[[regulariser]] kind = "wasserstein"."""
+    """Configuration of Wasserstein regularization: [[regulariser]] kind = "wasserstein"."""
 
     kind: Literal["wasserstein"] = "wasserstein"
-    """Hold each parameter's values to their initial distribution."""
+    """Keep each parameter tensor's values close to their initial distribution."""
     strength: float = Field(default=1.0, gt=0.0)
-    """What R is multiplied by in the loss."""
-
-    adjusts_gradient: ClassVar[bool] = True
+    """Weight of the Wasserstein penalty in the loss."""
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
-        """Local. At work on one model, now at its initial values; `replica_seed` is not used."""
+        """Create the Wasserstein penalty, with the current parameters as its reference. Local."""
         from hpctrain.regularise.wasserstein import WassersteinPenalty
 
         return WassersteinPenalty(self, flat)
 
 
 class Noise(RegulariserTable):
-    """[[regulariser]] kind = "noise"."""
+    """Configuration of Gaussian gradient noise: [[regulariser]] kind = "noise"."""
 
     kind: Literal["noise"] = "noise"
-    """Add normal noise to the gradient."""
+    """Add Gaussian noise to the gradient."""
     variance: float = Field(gt=0.0)
-    """V, the mean squared length of the noise: in the units of a squared gradient, to be compared
-    with the squared length of a sample's gradient."""
+    """Expected squared norm V of the noise, comparable to the squared norm of a sample's gradient.
+    """
     per: Literal["sample", "step"] = "sample"
-    """Noise of every sample's gradient, which a batch averages out, or of the step's."""
+    """Add the noise to each sample's gradient, so that a batch averages it out, or to the step's
+    gradient.
+    """
     decay: float = Field(default=0.0, ge=0.0)
-    """The variance falls with the steps to this power; 0 keeps it."""
-
-    adjusts_gradient: ClassVar[bool] = True
+    """Exponent with which the variance decays over the steps; 0 keeps it constant."""
 
     @property
     def draws_on_device(self) -> bool:
-        """Always."""
+        """Always True: all ranks of a replica must generate the same noise on their devices."""
         return True
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regulariser:
-        """Local. At work on one model."""
+        """Create the gradient noise regularizer for one model. Local."""
         from hpctrain.regularise.noise import GradientNoise
 
         return GradientNoise(self, flat, replica_seed)
 
 
 RegulariserConfig = Annotated[
-    Sam | Spectral | Wasserstein | Noise | RegulariserTable,
-    Kinds("regulariser"),
+    Sam | Spectral | Wasserstein | Noise | RegulariserTable, Kinds("regulariser")
 ]
-"""A table [[regulariser]]."""
+"""Type of one `[[regulariser]]` configuration section: the union of all kinds."""

@@ -1,28 +1,28 @@
-"""Gradient noise: what Yin et al. call a diversity-inducing mechanism, and Langevin dynamics.
+"""Add Gaussian noise to the gradient, to induce gradient diversity or for Langevin dynamics.
 
     g_B <- g_B + sqrt(V_t / (P n)) z        z standard normal in P dimensions
     V_t  = variance / (1 + t)^decay
 
-per = "sample": n is the number of samples in g_B, their mean gradient. That is the same in
-distribution as noise of mean squared length V_t added to each sample's gradient for itself, since
-a mean of n independent normal vectors is one normal vector of an n-th of the variance. Gradient
-diversity, sum |g_i|^2 / |sum g_i|^2 over n samples, becomes in expectation of both terms
+With per = "sample", n is the number of samples that g_B averages. In distribution this equals
+adding noise of expected squared norm V_t to each sample's gradient, since the mean of n independent
+normal vectors is normal with 1/n of the variance. Taking the expectation of both terms, the
+gradient diversity sum |g_i|^2 / |sum g_i|^2 over n samples becomes
 
     (sum |g_i|^2 + n V) / (|sum g_i|^2 + n V)
 
-which tends to one as V grows: the batch may be larger before it stops paying off, because there
-is more noise to average out. per = "step": n is 1, noise of its own whatever the batch.
+which tends to one as V grows. Larger batches then remain efficient, because there is more noise to
+average out. With per = "step", n is 1 and the noise does not depend on the batch size.
 
-z follows from seed, replica and step alone, so it is equal on the ranks of a replica, costs no
-message and needs no state. It is added after the gradient has been measured and summed
-(`regularisers`): B_S in the record is that of the data, and no batch policy answers to noise that
-the run itself adds. Cost per update: P normal numbers.
+z is determined by the seed, the replica and the step, so it is identical on the ranks of a replica
+and needs no communication or state. It is added after the gradient has been measured and
+all-reduced (`regularisers.py`). B_S in metrics.jsonl is therefore that of the data, and no batch
+size policy reacts to the added noise. Each update generates P normal numbers.
 
-Source: Yin et al. 2018, arXiv 1706.05699, on diversity-inducing mechanisms (per = "sample"; there
-the step is along the sum over samples, here along the mean). Welling, Teh 2011, stochastic gradient
-Langevin dynamics: with lr fixed and no momentum, per = "step" and variance = 2 T P / lr samples at
-temperature T; here the noise does not follow the schedule of lr. Neelakantan et al. 2015, arXiv
-1511.06807: per = "step", decay = 0.55, variance = eta P.
+Source: Yin et al. 2018, arXiv 1706.05699, on diversity-inducing mechanisms (per = "sample"; they
+step along the sum over samples, we along the mean). Welling, Teh 2011, stochastic gradient Langevin
+dynamics: with a fixed lr and no momentum, per = "step" and variance = 2 T P / lr samples at
+temperature T; here the noise does not follow the learning rate schedule. Neelakantan et al. 2015,
+arXiv 1511.06807: per = "step", decay = 0.55, variance = eta P.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ if TYPE_CHECKING:
     from hpctrain.regularise.config import Noise
 
 _STREAM = 0x6E6F697365
-"""Keeps these numbers apart from others that follow from the same seed and step."""
+"""RNG stream id that separates this noise from other random numbers with the same seed and step."""
 
 
 class GradientNoise(Regulariser):
-    """Adds the noise. All methods are local.
+    """Regularizer that adds Gaussian noise to the all-reduced gradient. Local.
 
     Args:
-        config: How.
+        config: The [[regulariser]] section.
         flat: The model.
-        replica_seed: Equal on the ranks of a replica.
+        replica_seed: A seed that is identical on the ranks of a replica.
     """
 
     def __init__(self, config: Noise, flat: FlatModel, replica_seed: int) -> None:
@@ -58,16 +58,16 @@ class GradientNoise(Regulariser):
 
     @torch.no_grad()
     def adjust_gradient(self, step: int, samples: int) -> None:
-        """Add this step's noise."""
+        """Add this step's Gaussian noise to the flat gradient in place."""
         config, grads_P = self._config, self._flat.grads_P
         variance = config.variance / (1.0 + step) ** config.decay
         self._told = variance / (samples if config.per == "sample" else 1)
-        random = torch.Generator(grads_P.device)
+        generator = torch.Generator(grads_P.device)
         sequence = np.random.SeedSequence((_STREAM, self._seed, step))
-        random.manual_seed(int(sequence.generate_state(1, np.uint64)[0]))
-        noise_P = torch.empty_like(grads_P).normal_(generator=random)
+        generator.manual_seed(int(sequence.generate_state(1, np.uint64)[0]))
+        noise_P = torch.empty_like(grads_P).normal_(generator=generator)
         grads_P.add_(noise_P, alpha=(self._told / len(grads_P)) ** 0.5)
 
     def tally(self) -> dict[str, float]:
-        """Mean squared length of the noise in the step's gradient."""
+        """Return the expected squared norm of the last step's noise, for metrics.jsonl."""
         return {} if self._told is None else {"variance": self._told}

@@ -1,14 +1,14 @@
-"""A run's regularisers as one, and the three moments of a step at which each may act.
+"""The `Regulariser` base class with its three hooks, and the chain of a run's regularizers.
 
-    perturb           the parameters move before this rank's gradient is taken
-    restore           and back, once it is taken
-    adjust_gradient   something is added to the sum over ranks of the data's gradient
+    perturb           moves the parameters before this rank's gradient is computed
+    restore           moves them back afterwards
+    adjust_gradient   adds a term to the data gradient after the gradient exchange
 
-The sum is what an exchange leaves on every rank of a replica. What is added there each of these
-ranks computes for itself, from parameters, seed and step, which are equal on them: it costs no
-message, counts once however many ranks and micro-batches there are, and keeps the ranks bitwise
-equal. The gradient's noise and diversity are measured on the way into the exchange, so they are
-those of the data alone. Weight decay and clipping are the optimiser's and come afterwards.
+The exchange leaves the same gradient on every rank of a replica. Each rank computes the added term
+itself from the parameters, the seed and the step, which are identical on all of them. The term
+therefore needs no communication, counts once for any number of ranks and micro-batches, and keeps
+the ranks bitwise identical. Gradient noise and diversity are measured before the exchange, so they
+reflect the data alone. The optimizer applies weight decay and clipping afterwards.
 """
 
 from __future__ import annotations
@@ -19,66 +19,66 @@ from hpctrain.state import State
 
 
 class Regulariser:
-    """Does nothing at any moment; a kind overrides those at which it acts. Local throughout."""
+    """Base class of regularizers: no-op hooks that a subclass overrides as needed. Local."""
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
-        """Move the parameters.
+        """Move the parameters before the step's gradient is computed.
 
         Args:
-            step: Of this rank, from 0.
-            gradient: Adds this rank's gradient to the flat gradient.
+            step: This rank's step, counted from 0.
+            gradient: Runs forward and backward, adding this rank's gradient to the flat gradient.
         """
 
     def restore(self) -> None:
-        """Move the parameters back to where `perturb` found them."""
+        """Undo the parameter perturbation after the step's gradient has been computed."""
 
     def adjust_gradient(self, step: int, samples: int) -> None:
-        """Add to the flat gradient, in place.
+        """Add the regularization term to the all-reduced flat gradient, in place.
 
         Args:
-            step: Of this rank, from 0; equal on the ranks of a replica.
-            samples: Over which the flat gradient is a mean.
+            step: This rank's step, counted from 0; identical on the ranks of a replica.
+            samples: Number of samples that the flat gradient averages over.
         """
 
     def tally(self) -> dict[str, float]:
-        """Numbers of the last step, for metrics.jsonl, equal on the ranks of a replica."""
+        """Return the last step's metrics for metrics.jsonl, identical on a replica's ranks."""
         return {}
 
     def state(self) -> State:
-        """What a resumed run needs; tensors alias live memory."""
+        """Return the state to checkpoint; its tensors are not copies."""
         return State()
 
     def load_state(self, state: State) -> None:
-        """Take a state back."""
+        """Restore the regularizer's state from a checkpoint."""
 
 
 class Regularisers:
-    """All regularisers of a run, in the order of the configuration; may be none. Local throughout.
+    """Applies a run's regularizers in configuration order; the list may be empty. Local.
 
     Args:
-        running: Kind and regulariser; no kind twice.
+        regularisers: Pairs of (kind, regularizer); each kind at most once.
     """
 
-    def __init__(self, running: Sequence[tuple[str, Regulariser]]) -> None:
-        self._running = dict(running)
+    def __init__(self, regularisers: Sequence[tuple[str, Regulariser]]) -> None:
+        self._running = dict(regularisers)
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
-        """Move the parameters; see `Regulariser`."""
+        """Let each regularizer move the parameters before the gradient is computed."""
         for regulariser in self._running.values():
             regulariser.perturb(step, gradient)
 
     def restore(self) -> None:
-        """Move the parameters back, the last mover first."""
+        """Undo the regularizers' parameter perturbations, in reverse order."""
         for regulariser in reversed(self._running.values()):
             regulariser.restore()
 
     def adjust_gradient(self, step: int, samples: int) -> None:
-        """Add to the flat gradient; see `Regulariser`."""
+        """Add each regularizer's term to the all-reduced flat gradient."""
         for regulariser in self._running.values():
             regulariser.adjust_gradient(step, samples)
 
     def tally(self) -> dict[str, float]:
-        """KIND.NAME -> number."""
+        """Return all regularizers' metrics, with keys of the form KIND.NAME."""
         return {
             f"{kind}.{name}": value
             for kind, regulariser in self._running.items()
@@ -86,30 +86,14 @@ class Regularisers:
         }
 
     def state(self) -> State:
-        """KIND.NAME -> tensor or counter."""
-        whole = State()
-        for kind, regulariser in self._running.items():
-            part = regulariser.state()
-            whole.tensors |= {f"{kind}.{name}": placed for name, placed in part.tensors.items()}
-            whole.counters |= {f"{kind}.{name}": count for name, count in part.counters.items()}
-        return whole
+        """Return all regularizers' checkpoint state, with keys of the form KIND.NAME."""
+        return State.nested({kind: part.state() for kind, part in self._running.items()})
 
     def load_state(self, state: State) -> None:
-        """Take a state back.
+        """Restore all regularizers from a checkpoint.
 
         Raises:
-            ConfigError: it is of other regularisers or another model.
+            ConfigError: the checkpoint was written with other regularizers or another model.
         """
         for kind, regulariser in self._running.items():
-            prefix = f"{kind}."
-            tensors = {
-                name.removeprefix(prefix): placed
-                for name, placed in state.tensors.items()
-                if name.startswith(prefix)
-            }
-            counters = {
-                name.removeprefix(prefix): count
-                for name, count in state.counters.items()
-                if name.startswith(prefix)
-            }
-            regulariser.load_state(State(tensors, counters))
+            regulariser.load_state(state.below(kind))

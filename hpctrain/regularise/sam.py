@@ -1,16 +1,16 @@
-"""Sharpness-aware minimisation: the gradient is taken beside the parameters, not at them.
+"""Sharpness-aware minimization (SAM): compute the gradient at perturbed parameters.
 
-    ascent:   e = rho * g / |g|,  g the gradient at w of this rank's share of the batch
-    average:  e = rho * z / sqrt(P),  z standard normal, equal on the ranks of a replica
+    ascent:   e = rho * g / |g|,  g the gradient at w of this rank's local batch
+    average:  e = rho * z / sqrt(P),  z standard normal, identical on the ranks of a replica
     w <- w - lr * (gradient at w + e)
 
-ascent seeks parameters whose worst neighbour is good and costs a second pass; average seeks those
-whose neighbours are good on average and costs only the noise. rho is the length of e (its root mean
-square for average). The loss that is shown is that at w + e.
+"ascent" minimizes the worst loss in a neighbourhood and costs a second forward and backward pass.
+"average" minimizes the mean loss in a neighbourhood and costs only the random numbers. rho is the
+norm of e (its root mean square for "average"). The logged loss is the loss at w + e.
 
-Source: Foret et al. 2021, arXiv 2010.01412, algorithm 1 with m = batch_local (ascent; every rank
+Source: Foret et al. 2021, arXiv 2010.01412, algorithm 1 with m = batch_local (ascent; each rank has
 its own e, as in the paper's distributed experiments); Zhu et al. 2023, arXiv 2306.02913, theorem 1:
-decentralised SGD is the average form with the replicas' own covariance in place of rho^2 / P.
+decentralized SGD is the average form with the replicas' own covariance in place of rho^2 / P.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 
 class Perturbation(Regulariser):
-    """Moves the parameters before a gradient is taken, and back. All methods are local.
+    """Perturbs the parameters while the gradient is computed, for sharpness-aware training. Local.
 
     Args:
-        config: How.
+        config: The [[regulariser]] section.
         flat: The model.
-        replica_seed: Equal on the ranks of a replica.
+        replica_seed: A seed that is identical on the ranks of a replica.
     """
 
     def __init__(self, config: Sam, flat: FlatModel, replica_seed: int) -> None:
@@ -44,19 +44,19 @@ class Perturbation(Regulariser):
 
     @torch.no_grad()
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
-        """Move the parameters.
+        """Save the parameters, then move them by rho along the gradient or a random direction.
 
         Args:
-            step: Of this rank; the noise follows from it.
-            gradient: Adds this rank's gradient to the flat gradient; called by "ascent" alone,
-                which leaves the flat gradient at zero.
+            step: This rank's step, which seeds the random direction.
+            gradient: Adds this rank's gradient to the flat gradient. Only "ascent" calls it, and
+                zeroes the flat gradient afterwards.
         """
         params_P = self._flat.params_P
         self._own_P = params_P.clone()
         if self._config.form == "average":
-            random = torch.Generator(params_P.device)
-            random.manual_seed((self._seed * 1_000_003 + step) % 2**63)
-            noise_P = torch.empty_like(params_P).normal_(generator=random)
+            generator = torch.Generator(params_P.device)
+            generator.manual_seed((self._seed * 1_000_003 + step) % 2**63)
+            noise_P = torch.empty_like(params_P).normal_(generator=generator)
             params_P.add_(noise_P, alpha=self._config.rho / len(params_P) ** 0.5)
             return
         with torch.enable_grad():
@@ -68,6 +68,6 @@ class Perturbation(Regulariser):
 
     @torch.no_grad()
     def restore(self) -> None:
-        """Move the parameters back to where they were."""
+        """Restore the parameters that were saved before the perturbation."""
         assert self._own_P is not None
         self._flat.params_P.copy_(self._own_P)

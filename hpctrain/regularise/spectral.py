@@ -1,27 +1,27 @@
-"""Spectral regularisation: every layer's largest singular value is drawn to one, biases to zero.
+"""Spectral regularization: pull each layer's largest singular value to one, and biases to zero.
 
     R = sum over matrices W of (sigma(W)^k - 1)^2 + sum over biases b of |b|^(2k)
         + sum over the scales s of norm layers of (|s|^k - 1)^2
     the loss is increased by strength * R
 
-sigma, the largest singular value, comes from one step of the power iteration per update, whose
-left vector u is kept from update to update:
+The largest singular value sigma is estimated by one step of power iteration per update, with the
+left vector u carried over between updates:
 
     v <- W'u / |W'u|,   u <- Wv / |Wv|,   sigma = u'Wv
-    gradient of (sigma^k - 1)^2:  2 k (sigma^k - 1) sigma^(k-1) u v'     (u, v taken as constants)
+    gradient of (sigma^k - 1)^2:  2 k (sigma^k - 1) sigma^(k-1) u v'     (u, v treated as constants)
 
-A parameter of two or more dimensions is a matrix with its first dimension as rows: kernels and
-embeddings too. A parameter of one dimension is a bias, as is the shift of a norm layer, unless it
-is a norm layer's scale, each entry of which is a matrix of one by one. Where a matrix is zero, u
-stays as it is, so that the iteration goes on when there is something to iterate.
+A parameter with two or more dimensions, including kernels and embeddings, is a matrix whose rows
+are its first dimension. Each element of a norm layer's scale is a 1 x 1 matrix. Any other
+one-dimensional parameter, including a norm layer's shift, is a bias. While a matrix is zero u is
+left unchanged, so that the iteration can continue later.
 
-The gradient of R is added once to the sum over ranks (`regularisers`), so it is neither in the loss
-that is shown nor in the noise that is measured. Cost per update: three passes over the parameters,
-whatever the batch; memory: a vector u per matrix.
+The gradient of R is added once after the gradient exchange (`regularisers.py`), so it affects
+neither the logged loss nor the measured noise. Each update costs three passes over the parameters,
+for any batch size; the state is one vector u per matrix.
 
 Source: Lewandowski, Bortkiewicz, Kumar, Gyorgy, Schuurmans, Ostaszewski, Machado 2024, "Learning
-continually by spectral regularization", arXiv 2406.06811, section 4, where k = 2. Taking each entry
-of a scale as a layer of its own is the reading here of "multiplicative parameters to one". u starts
+continually by spectral regularization", arXiv 2406.06811, section 4, where k = 2. Treating each
+element of a scale as its own layer is our reading of "multiplicative parameters to one". u starts
 at a fixed random direction.
 """
 
@@ -44,27 +44,26 @@ if TYPE_CHECKING:
 
 
 class SpectralPenalty(Regulariser):
-    """Adds the gradient of strength * R. All methods are local.
+    """Regularizer that pulls each weight matrix's largest singular value towards one. Local.
 
     Args:
-        config: How.
-        flat: The model; its modules say which parameters are scales of norm layers.
+        config: The [[regulariser]] section.
+        flat: The model; its module types identify the scales of norm layers.
     """
 
     def __init__(self, config: Spectral, flat: FlatModel) -> None:
         self._config, self._flat = config, flat
         self._u = {
-            name: _direction(place, len(view))
-            for place, (name, view) in enumerate(self._named(flat.params_P))
+            name: _direction(index, len(view)).to(flat.params_P)
+            for index, (name, view) in enumerate(self._named(flat.params_P))
             if view.ndim >= 2
         }
-        self._u = {name: u.to(flat.params_P) for name, u in self._u.items()}
         self._scales = {name for name in flat.names if _is_scale(flat.module, name)}
         self._told: tuple[Tensor, Tensor] | None = None
 
     @torch.no_grad()
     def adjust_gradient(self, step: int, samples: int) -> None:
-        """Add the gradient; one step of every power iteration."""
+        """Run one power iteration step per matrix, and add the spectral penalty's gradient."""
         k, strength = self._config.power, self._config.strength
         total = largest = self._flat.params_P.new_zeros(())
         gradients = self._flat.views(self._flat.grads_P)
@@ -86,21 +85,21 @@ class SpectralPenalty(Regulariser):
         self._told = (strength * total, largest)
 
     def tally(self) -> dict[str, float]:
-        """The added loss, strength * R, and the largest singular value of all matrices."""
+        """Return the weighted penalty and the largest singular value over all matrices."""
         if self._told is None:
             return {}
         penalty, largest = self._told
         return {"penalty": float(penalty), "sigma_max": float(largest)}
 
     def state(self) -> State:
-        """The vector u of every matrix, equal on all ranks of a replica."""
+        """Return each matrix's power iteration vector u, identical on a replica's ranks."""
         return State({f"u.{name}": Placed(u) for name, u in self._u.items()})
 
     def load_state(self, state: State) -> None:
-        """Take the vectors back.
+        """Restore the power iteration vectors from a checkpoint.
 
         Raises:
-            ConfigError: they are of other matrices.
+            ConfigError: the checkpoint's vectors belong to other matrices.
         """
         if {f"u.{name}" for name in self._u} != state.tensors.keys():
             raise ConfigError(
@@ -116,10 +115,10 @@ class SpectralPenalty(Regulariser):
 
 
 def iterate(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
-    """One step of the power iteration. Local. Overwrites `u_R`, but not where sigma is 0.
+    """Run one step of power iteration, updating `u_R` in place unless sigma is 0. Local.
 
     Returns:
-        sigma, never more than the largest singular value, and v (C,).
+        sigma, a lower bound on the largest singular value, and the (C,) right vector v.
     """
     tiny = torch.finfo(w_RC.dtype).tiny
     v_C = w_RC.T @ u_R
@@ -131,9 +130,9 @@ def iterate(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def pull_to_one(size: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """(size^k - 1)^2 and its derivative by size, entry by entry; size >= 0. Local, pure."""
-    apart = size.pow(k) - 1.0
-    return apart.square(), apart * size.pow(k - 1) * (2 * k)
+    """Return (size^k - 1)^2 and its derivative, elementwise, for size >= 0. Local, pure."""
+    deviation = size.pow(k) - 1.0
+    return deviation.square(), deviation * size.pow(k - 1) * (2 * k)
 
 
 _NORMS = (
@@ -151,12 +150,12 @@ _NORMS = (
 
 
 def _is_scale(module: nn.Module, name: str) -> bool:
-    """Whether the parameter of that name multiplies entry by entry what a norm layer gives."""
-    owner, _, own_name = name.rpartition(".")
-    return own_name == "weight" and isinstance(module.get_submodule(owner), _NORMS)
+    """Return True if the named parameter is the elementwise scale of a normalization layer."""
+    owner, _, attribute = name.rpartition(".")
+    return attribute == "weight" and isinstance(module.get_submodule(owner), _NORMS)
 
 
-def _direction(place: int, n: int) -> Tensor:
-    """(n,) float64 of length one, the same at every start."""
-    random = torch.Generator().manual_seed(place)
-    return F.normalize(torch.randn(n, generator=random, dtype=torch.float64), dim=0)
+def _direction(seed: int, n: int) -> Tensor:
+    """Return a random (n,) float64 unit vector that depends only on `seed`."""
+    generator = torch.Generator().manual_seed(seed)
+    return F.normalize(torch.randn(n, generator=generator, dtype=torch.float64), dim=0)

@@ -1,22 +1,23 @@
-"""Wasserstein regularisation: a layer's values keep the distribution that they started with.
+"""Wasserstein regularization: keep each layer's values close to their initial distribution.
 
     R = sum over parameters of W2^2,   W2^2 = 1/d * sum over i of (w_(i) - w0_(i))^2
     the loss is increased by strength * R
 
-w_(i) is the i-th smallest of a parameter's d values and w0_(i) that of its initial values: the
-squared 2-Wasserstein distance of two empirical distributions of equally many points on a line is
-that of their sorted values. The gradient by the value that stands at place i of the order is
-2/d (w_(i) - w0_(i)). Any permutation of the initial values is free, so it holds a network less
-than a pull to the initial values themselves; a parameter that starts constant, a norm's scale for
-one, is drawn to that constant. Because of 1/d, a strength of d pulls as an l2 term of one does.
+w_(i) is the i-th smallest of a parameter's d values, and w0_(i) the i-th smallest initial value. In
+one dimension, the squared 2-Wasserstein distance between two samples of equal size is the mean
+squared difference of their sorted values. The gradient for the i-th smallest value is 2/d (w_(i) -
+w0_(i)). Any permutation of the initial values costs nothing, so this constrains a network less than
+a pull towards the initial weights. A parameter that starts constant, such as a norm layer's scale,
+is pulled towards that constant. Because of the 1/d, a strength of d pulls as hard as an L2 term of
+weight one.
 
-The gradient of R is added once to the sum over ranks (`regularisers`), so it is neither in the loss
-that is shown nor in the noise that is measured. Cost per update: a sort of every parameter,
-O(P log P) whatever the batch; memory: one copy of the parameters, in checkpoints too.
+The gradient of R is added once after the gradient exchange (`regularisers.py`), so it affects
+neither the logged loss nor the measured noise. Each update sorts every parameter, O(P log P) for
+any batch size. The state is one copy of the parameters, which checkpoints include.
 
 Source: Lewandowski, Kumar, Schuurmans, Gyorgy, Machado 2024, arXiv 2406.06811 version 1, section 4
-(version 2 leaves it out). Weights and biases are sorted apart, each parameter by itself. Where a
-run starts from the parameters of another, these are the initial values.
+(version 2 omits it). Each parameter tensor, weight or bias, is sorted separately. In a warm start,
+the loaded parameters are the initial values.
 """
 
 from __future__ import annotations
@@ -37,61 +38,61 @@ if TYPE_CHECKING:
 
 
 class WassersteinPenalty(Regulariser):
-    """Adds the gradient of strength * R. All methods are local.
+    """Regularizer that penalizes each parameter's drift from its initial distribution. Local.
 
     Args:
-        config: How.
+        config: The [[regulariser]] section.
         flat: The model at its initial parameters.
     """
 
     def __init__(self, config: Wasserstein, flat: FlatModel) -> None:
         self._config, self._flat = config, flat
-        self._initial_P = torch.cat([flat.params_P[where].sort().values for where in flat.slices])
+        self._initial_P = torch.cat([flat.params_P[span].sort().values for span in flat.slices])
         self._told: Tensor | None = None
 
     @torch.no_grad()
     def adjust_gradient(self, step: int, samples: int) -> None:
-        """Add the gradient."""
+        """Add the gradient of the Wasserstein penalty to the flat gradient in place."""
         strength = self._config.strength
         total = self._flat.params_P.new_zeros(())
-        for where in self._flat.slices:
-            values_D = self._flat.params_P[where]
+        for span in self._flat.slices:
+            values_D = self._flat.params_P[span]
             order_D = ascending(values_D)
-            apart_D = values_D[order_D] - self._initial_P[where]
-            total = total + apart_D.square().mean()
-            self._flat.grads_P[where].index_add_(
-                0, order_D, apart_D, alpha=2.0 * strength / len(apart_D)
+            diff_D = values_D[order_D] - self._initial_P[span]
+            total = total + diff_D.square().mean()
+            self._flat.grads_P[span].index_add_(
+                0, order_D, diff_D, alpha=2.0 * strength / len(diff_D)
             )
         self._told = strength * total
 
     def tally(self) -> dict[str, float]:
-        """The added loss, strength * R, before the update."""
+        """Return the weighted Wasserstein penalty before the last update, for metrics.jsonl."""
         return {} if self._told is None else {"penalty": float(self._told)}
 
     def state(self) -> State:
-        """The initial values, each parameter's in ascending order; equal on all ranks."""
+        """Return each parameter's sorted initial values, which are identical on all ranks."""
         pairs = zip(self._flat.names, self._flat.slices, strict=True)
-        return State({f"sorted.{name}": Placed(self._initial_P[where]) for name, where in pairs})
+        return State({f"sorted.{name}": Placed(self._initial_P[span]) for name, span in pairs})
 
     def load_state(self, state: State) -> None:
-        """Take the values back.
+        """Restore the sorted initial values from a checkpoint.
 
         Raises:
-            ConfigError: they are of another model.
+            ConfigError: the checkpoint's values belong to another model.
         """
-        own = self.state().tensors
-        if own.keys() != state.tensors.keys():
+        tensors = self.state().tensors
+        if tensors.keys() != state.tensors.keys():
             raise ConfigError(
                 "the checkpoint does not have the initial values of this model's parameters that "
                 "the wasserstein regulariser compares with. Resume with the [[regulariser]] and "
                 "[model] tables the run was started with"
             )
-        for name, placed in own.items():
+        for name, placed in tensors.items():
             placed.tensor.copy_(state.tensors[name].tensor)
 
 
 def ascending(values_D: Tensor) -> Tensor:
-    """(D,) int64, the order of the values. Local, pure."""
+    """Return the (D,) int64 indices that sort the values in ascending order. Local, pure."""
     if values_D.device.type == "cpu":  # NumPy's sort is vectorised, five times as fast as torch's.
         return torch.from_numpy(np.argsort(values_D.numpy()))
     return values_D.argsort(stable=True)

@@ -15,8 +15,8 @@ from hpctrain.noise.diversity import (
     effective_rank,
     from_sums,
     of_matrix,
-    replicated_b_s,
 )
+from studies.replication import replicated_b_s
 
 
 def gradients(n: int, d: int, seed: int, mean: float = 0.5) -> torch.Tensor:
@@ -49,15 +49,15 @@ def test_known_answers():
 def test_the_identity(n, d, seed):
     """B_S = n Delta_S = E|g|² / |E g|² = 1 + s2 / mu2."""
     g = gradients(n, d, seed)
-    found = of_matrix(g)
+    result = of_matrix(g)
     mean = g.mean(0)
     direct = float(g.square().sum() / g.sum(0).square().sum())
-    assert found.delta_s == pytest.approx(direct, rel=1e-9)
-    assert found.mu2 == pytest.approx(float(mean @ mean), rel=1e-9)
-    assert found.s2 == pytest.approx(float((g - mean).square().sum() / n), rel=1e-9)
-    assert found.b_s == pytest.approx(1 + found.s2 / found.mu2, rel=1e-9)
-    assert found.b_s >= 1.0
-    assert found.resolved
+    assert result.delta_s == pytest.approx(direct, rel=1e-9)
+    assert result.mu2 == pytest.approx(float(mean @ mean), rel=1e-9)
+    assert result.s2 == pytest.approx(float((g - mean).square().sum() / n), rel=1e-9)
+    assert result.b_s == pytest.approx(1 + result.s2 / result.mu2, rel=1e-9)
+    assert result.b_s >= 1.0
+    assert result.resolved
 
 
 def test_inflation_of_a_sum_of_gradients():
@@ -74,42 +74,42 @@ def test_inflation_of_a_sum_of_gradients():
 def test_layers_add_up():
     g = gradients(20, 7, 1)
     squares = torch.stack([g[:, :3].square().sum(), g[:, 3:].square().sum()])
-    found = from_sums(20, 20, ["a", "b"], [3, 4], squares, g.sum(0))
-    whole = of_matrix(g)
-    assert found.b_s == pytest.approx(whole.b_s)
-    (first, a), (second, b) = found.layers
+    result = from_sums(20, 20, ["a", "b"], [3, 4], squares, g.sum(0))
+    full = of_matrix(g)
+    assert result.b_s == pytest.approx(full.b_s)
+    (first, a), (second, b) = result.layers
     assert (first, second) == ("a", "b")
     assert a.b_s == pytest.approx(of_matrix(g[:, :3]).b_s)
-    assert a.s2 + b.s2 == pytest.approx(whole.s2)
-    assert a.mu2 + b.mu2 == pytest.approx(whole.mu2)
+    assert a.s2 + b.s2 == pytest.approx(full.s2)
+    assert a.mu2 + b.mu2 == pytest.approx(full.mu2)
     with pytest.raises(ValueError, match="2 names, 2 sizes and 8 entries"):
         from_sums(20, 20, ["a", "b"], [3, 5], squares, g.sum(0))
 
 
 def test_a_sub_sample_is_unbiased():
-    """Where m Delta of the same samples is capped near m."""
+    """The uncorrected m Delta of the same samples is capped near m."""
     n, m = 400, 32
     g = gradients(n, 50, 2, mean=0.15)
     truth = of_matrix(g)
     generator = torch.Generator().manual_seed(0)
     parts = [g[torch.randperm(n, generator=generator)[:m]] for _ in range(4000)]
-    found = [over_rows(part, n) for part in parts]
-    s2 = sum(one.s2 for one in found) / len(found)
-    mu2 = sum(one.mu2 for one in found) / len(found)
+    result = [over_rows(part, n) for part in parts]
+    s2 = sum(estimate.s2 for estimate in result) / len(result)
+    mu2 = sum(estimate.mu2 for estimate in result) / len(result)
     assert s2 == pytest.approx(truth.s2, rel=0.01)
     assert mu2 == pytest.approx(truth.mu2, rel=0.02)
     naive = [of_matrix(part).b_s for part in parts[:200]]
     assert sum(naive) / len(naive) < 0.6 * truth.b_s
 
 
-def test_an_unresolved_sub_sample_says_so():
+def test_a_small_sub_sample_is_marked_unresolved():
     """Nothing is clamped: the lower estimate takes |gbar|² as it is."""
     g = gradients(40, 50, 4, mean=0.0)
-    found = over_rows(g, 100_000)
-    assert not found.resolved
+    result = over_rows(g, 100_000)
+    assert not result.resolved
     mean_sq = float(g.mean(0).square().sum())
-    assert found.b_s == pytest.approx(1 + found.s2 / mean_sq)
-    assert found.mu2 == pytest.approx(mean_sq - found.noise)
+    assert result.b_s == pytest.approx(1 + result.s2 / mean_sq)
+    assert result.mu2 == pytest.approx(mean_sq - result.noise)
 
 
 def test_noise_of_every_sample_moves_b_s_towards_n():
@@ -120,12 +120,12 @@ def test_noise_of_every_sample_moves_b_s_towards_n():
     last = of_matrix(g).b_s
     for variance in (1e4, 1e6, 1e8):
         noise = torch.randn(n, d, generator=generator, dtype=torch.float64)
-        found = of_matrix(g + noise * (variance / d) ** 0.5)
+        result = of_matrix(g + noise * (variance / d) ** 0.5)
         sum_sq, length_sq = float(g.square().sum()), float(g.sum(0).square().sum())
         predicted = n * (sum_sq + n * variance) / (length_sq + n * variance)
-        assert found.b_s == pytest.approx(predicted, rel=0.08)
-        assert found.b_s > last
-        last = found.b_s
+        assert result.b_s == pytest.approx(predicted, rel=0.08)
+        assert result.b_s > last
+        last = result.b_s
     assert last > 0.9 * n
 
 
@@ -151,7 +151,7 @@ def test_replication(copies, predicted):
     generator = torch.Generator().manual_seed(7)
     distinct = torch.randn(n // copies, d, generator=generator, dtype=torch.float64)
     distinct += (1 / ratio) ** 0.5
-    found = of_matrix(distinct)
-    whole = of_matrix(distinct.repeat(copies, 1))
-    assert whole.b_s == pytest.approx(found.b_s, rel=1e-9)
-    assert found.b_s == pytest.approx(predicted, rel=0.06)
+    result = of_matrix(distinct)
+    full = of_matrix(distinct.repeat(copies, 1))
+    assert full.b_s == pytest.approx(result.b_s, rel=1e-9)
+    assert result.b_s == pytest.approx(predicted, rel=0.06)

@@ -56,8 +56,8 @@ def test_the_denominator_telescopes():
     torch.testing.assert_close(estimator.vec_P, moved, rtol=1e-6, atol=1e-9)
 
 
-def test_the_bias_grows_with_the_step_size():
-    """Wandering around the minimum: tens of times too large at a large step."""
+def test_the_bias_grows_with_the_learning_rate():
+    """Near the minimum the estimate is tens of times too large at a large learning rate."""
     problem = NoisyLogistic(8192, 64)
     ratios = {}
     for lr in (0.02, 2.0):

@@ -1,4 +1,4 @@
-"""What a step's groups add up to, against NumPy, at every form and number of ranks."""
+"""A step's gradient statistics match NumPy, for every estimator and number of ranks."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def expected(groups: list[slice]) -> GroupSums:
 
 @dataclass
 class Step:
-    """What one rank found."""
+    """One rank's measurements of a step."""
 
     found: GroupSums | None
     looks: list[tuple[float, float]]
@@ -60,11 +60,11 @@ def take_step(comm: Communicator, cuts: list[int], step: int, form: Any, micro: 
     """Measure one step of a rank whose samples stand between two cuts."""
     flat, start, stop = model(), cuts[comm.rank], cuts[comm.rank + 1]
     measurement = Measurement(form, comm, flat, 11)
-    own, total = stop - start, cuts[-1] - cuts[0]
+    local, total = stop - start, cuts[-1] - cuts[0]
     parts: MicroBatches | tuple[()] = ()
-    if own:
-        parts = MicroBatches(INPUTS_ND[start:stop], TARGETS_N[start:stop], min(micro, own))
-    batch = Batch(0, total, total, own, parts, False)
+    if local:
+        parts = MicroBatches(INPUTS_ND[start:stop], TARGETS_N[start:stop], min(micro, local))
+    batch = Batch(0, total, total, local, parts, False)
     flat.zero_grad()
     for inputs, targets in measurement.begin(step, batch):
         measurement.piece(len(targets))
@@ -78,12 +78,12 @@ def take_step(comm: Communicator, cuts: list[int], step: int, form: Any, micro: 
     comm.allreduce(flat.grads_P.numpy())
     measurement.after_exchange()
     names = ("groups", "weighted_sq", "pieces", "piece_weighted_sq")
-    told = Sums(**dict(zip(names, sums.tolist(), strict=True)))
-    found = measurement.sums_after_exchange(told, total)
+    reduced = Sums(**dict(zip(names, sums.tolist(), strict=True)))
+    result = measurement.sums_after_exchange(reduced, total)
     if form == "sketch":
         measurement.finish_pending()
-        found = measurement._arrived
-    return Step(found, list(measurement._looks))
+        result = measurement._arrived
+    return Step(result, list(measurement._looks))
 
 
 @pytest.mark.parametrize("cuts", [[0, 10, 20], [0, 3, 30], [0, 8, 9, 30], [0, 10, 10, 14, 30]])
@@ -91,17 +91,17 @@ def test_ranks_are_groups(cuts):
     """Unequal shares, one of them empty."""
     steps = run_threads(len(cuts) - 1, lambda comm: take_step(comm, cuts, 1, "groups", 99))
     pairs = zip(cuts, cuts[1:], strict=False)
-    wanted = expected([slice(a, b) for a, b in pairs if b > a])
+    reference = expected([slice(a, b) for a, b in pairs if b > a])
     for step in steps:
-        assert vars(step.found) == pytest.approx(vars(wanted), rel=1e-10)
+        assert vars(step.found) == pytest.approx(vars(reference), rel=1e-10)
 
 
 @pytest.mark.parametrize(("micro", "cuts"), [(10, [0, 10, 20, 30]), (99, [0, 15, 30])])
 def test_micro_batches_of_one_rank_are_groups(micro, cuts):
     """Several micro-batches, or a single one in two halves; on every 8th step alone."""
     (step,) = run_threads(1, lambda comm: take_step(comm, [0, 30], PIECES_EVERY, "pieces", micro))
-    wanted = expected([slice(a, b) for a, b in zip(cuts, cuts[1:], strict=False)])
-    assert vars(step.found) == pytest.approx(vars(wanted), rel=1e-10)
+    reference = expected([slice(a, b) for a, b in zip(cuts, cuts[1:], strict=False)])
+    assert vars(step.found) == pytest.approx(vars(reference), rel=1e-10)
     (other,) = run_threads(1, lambda comm: take_step(comm, [0, 30], 1, "pieces", micro))
     assert other.found is None
     (few,) = run_threads(1, lambda comm: take_step(comm, [0, 3], PIECES_EVERY, "pieces", micro))
@@ -123,11 +123,11 @@ def test_noise_inside_ranks_is_compared_with_noise_between_them():
 def test_sketches_are_unbiased_and_linear():
     flat = model()
     cuts = [0, 8, 9, 30]
-    wanted = expected([slice(a, b) for a, b in zip(cuts, cuts[1:], strict=False)])
+    reference = expected([slice(a, b) for a, b in zip(cuts, cuts[1:], strict=False)])
     steps = run_threads(3, lambda comm: take_step(comm, cuts, 0, "sketch", 99))
     for step in steps:  # fewer parameters than a sketch has numbers: no two share one
         assert flat.n_params < SIZE
-        assert vars(step.found) == pytest.approx(vars(wanted), rel=1e-10)
+        assert vars(step.found) == pytest.approx(vars(reference), rel=1e-10)
 
 
 @pytest.mark.parametrize(
@@ -138,17 +138,17 @@ def test_sketches_are_unbiased_and_linear():
     ],
     ids=["short", "repeating"],
 )
-def test_a_sketch_keeps_lengths_on_average(vector):
+def test_a_sketch_preserves_squared_norms_in_expectation(vector):
     lengths = []
     for seed in range(200):
-        whole, cut = Sketch(seed), Sketch(seed)
-        whole.add(0, vector)
+        full, cut = Sketch(seed), Sketch(seed)
+        full.add(0, vector)
         middle = len(vector) - 1100
         cut.add(middle, vector[middle:])
         cut.add(0, vector[:700])
         cut.add(700, vector[700:middle])
-        np.testing.assert_allclose(cut.numpy(), whole.numpy(), rtol=0, atol=1e-4)
-        lengths.append(float(whole.numpy() @ whole.numpy()))
+        np.testing.assert_allclose(cut.numpy(), full.numpy(), rtol=0, atol=1e-4)
+        lengths.append(float(full.numpy() @ full.numpy()))
     error = np.std(lengths) / len(lengths) ** 0.5
     assert abs(np.mean(lengths) - float(vector @ vector)) < 4 * error
     assert np.std(lengths) < 2.0 * (2.0 / SIZE) ** 0.5 * float(vector @ vector)
@@ -167,7 +167,7 @@ def test_a_sketch_keeps_lengths_on_average(vector):
         ({"replicas": 2, "own_pace": True}, "off"),
     ],
 )
-def test_form(change, form):
+def test_the_estimator_is_chosen_by_exchange_and_replicas(change, form):
     usual: dict[str, Any] = {
         "measure": "auto",
         "needed": False,
@@ -180,7 +180,7 @@ def test_form(change, form):
 
 
 def test_asynchronous_rules_are_refused():
-    with pytest.raises(ConfigError, match="own pace"):
+    with pytest.raises(ConfigError, match="ranks take different steps"):
         choose_form("on", needed=True, exact=False, ranks=4, replicas=4, own_pace=True)
 
 

@@ -1,4 +1,4 @@
-"""Gradient noise: known answers, identities, and what the intervals promise."""
+"""Gradient noise estimation: known answers, identities, and the coverage of the intervals."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hpctrain.noise.running_average import FEWEST, REMEMBERED, NoiseAverage, mea
 
 
 def sums_of(samples_BP: np.ndarray, sizes: tuple[int, ...]) -> GroupSums:
-    """What groups of consecutive samples' gradients add up to."""
+    """Return the gradient statistics of groups of consecutive samples."""
     groups = np.split(samples_BP, np.cumsum(sizes)[:-1])
     weighted = sum(len(group) * np.sum(group.mean(0) ** 2) for group in groups)
     return GroupSums(len(sizes), len(samples_BP), weighted, np.sum(samples_BP.mean(0) ** 2))
@@ -41,18 +41,18 @@ def drawn(
     """Sums of steps with normal gradients of equal variance in every direction."""
     steps = len(s2_t)
     mu2_t = s2_t / (b_s_t - 1.0)
-    one = s2_t / dimension
-    along = np.sqrt(mu2_t) + np.sqrt(one / batch_t) * rng.standard_normal(steps)
-    mean_sq = along**2 + one / batch_t * rng.chisquare(dimension - 1, steps)
-    s2_hat = one * rng.chisquare(dimension * (groups - 1), steps) / (groups - 1)
+    entry = s2_t / dimension
+    along = np.sqrt(mu2_t) + np.sqrt(entry / batch_t) * rng.standard_normal(steps)
+    mean_sq = along**2 + entry / batch_t * rng.chisquare(dimension - 1, steps)
+    s2_hat = entry * rng.chisquare(dimension * (groups - 1), steps) / (groups - 1)
     weighted = batch_t * mean_sq + (groups - 1) * s2_hat
     return [GroupSums(groups, *row) for row in np.stack([batch_t, weighted, mean_sq], 1).tolist()]
 
 
 def averaged(sums: list[GroupSums]) -> NoiseAverage:
     average = NoiseAverage()
-    for one in sums:
-        average.add(one)
+    for entry in sums:
+        average.add(entry)
     return average
 
 
@@ -69,18 +69,18 @@ def test_every_draw_of_a_tiny_set_gives_its_moments_on_average():
     set_nP = np.array([[1.0, 2.0], [3.0, -1.0], [0.5, 4.0]])
     for sizes in [(1, 2), (1, 1, 1), (2, 1, 1)]:
         draws = itertools.product(range(3), repeat=sum(sizes))
-        found = [sums_of(set_nP[list(draw)], sizes).moments() for draw in draws]
-        assert np.mean(found, 0) == pytest.approx(truth_of(set_nP), rel=1e-12)
+        result = [sums_of(set_nP[list(draw)], sizes).moments() for draw in draws]
+        assert np.mean(result, 0) == pytest.approx(truth_of(set_nP), rel=1e-12)
 
 
-def test_draws_without_replacement_tell_of_fresh_samples():
-    """Of a fixed set: s2_hat n s2 / (n - 1), mu2_hat less by its n-th part."""
+def test_sampling_without_replacement_estimates_the_population_moments():
+    """On a fixed set, s2_hat averages n s2 / (n - 1), and mu2_hat is lower by 1/n of that."""
     set_nP = np.array([[1.0, 2.0], [3.0, -1.0], [0.5, 4.0], [2.0, 2.0]])
     s2, mu2 = truth_of(set_nP)
     for sizes in [(1, 2), (2, 2), (1, 1, 1, 1)]:
         orders = itertools.permutations(range(4), sum(sizes))
-        found = [sums_of(set_nP[list(order)], sizes).moments() for order in orders]
-        assert np.mean(found, 0) == pytest.approx((s2 * 4 / 3, mu2 - s2 / 3), rel=1e-12)
+        result = [sums_of(set_nP[list(order)], sizes).moments() for order in orders]
+        assert np.mean(result, 0) == pytest.approx((s2 * 4 / 3, mu2 - s2 / 3), rel=1e-12)
 
 
 def test_unequal_groups_are_unbiased():
@@ -89,14 +89,14 @@ def test_unequal_groups_are_unbiased():
     mean = np.zeros(dimension)
     mean[0] = 1.0
     spread = np.sqrt(100.0 / dimension)
-    found = np.array(
+    result = np.array(
         [
             sums_of(mean + spread * rng.standard_normal((32, dimension)), sizes).moments()
             for _ in range(trials)
         ]
     )
-    error = found.std(0) / math.sqrt(trials)
-    assert np.all(np.abs(found.mean(0) - (100.0, 1.0)) < 3.5 * error)
+    error = result.std(0) / math.sqrt(trials)
+    assert np.all(np.abs(result.mean(0) - (100.0, 1.0)) < 3.5 * error)
     assert np.all(error < (0.5, 0.05))
 
 
@@ -106,12 +106,12 @@ def test_the_noise_of_a_single_step_is_as_derived():
     n, s2, b_s = 40_000, 1.0, 201.0
     for groups, batch, dimension in [(2, 64, 30), (8, 64, 30), (4, 1000, 200)]:
         steps = drawn(rng, np.full(n, s2), np.full(n, b_s), np.full(n, batch), groups, dimension)
-        found = np.std([one.moments()[1] for one in steps]) * 200.0
+        result = np.std([entry.moments()[1] for entry in steps]) * 200.0
         noise = 2.0 / dimension * (200.0 / batch) ** 2 * groups / (groups - 1)
-        assert found == pytest.approx(math.sqrt(noise + 4 * 200.0 / dimension / batch), rel=0.03)
+        assert result == pytest.approx(math.sqrt(noise + 4 * 200.0 / dimension / batch), rel=0.03)
 
 
-def test_one_group_says_nothing():
+def test_one_group_is_rejected():
     with pytest.raises(ValueError, match="two groups"):
         NoiseAverage().add(GroupSums(1, 8, 1.0, 1.0))
 
@@ -140,8 +140,8 @@ def test_the_sum_of_a_batch_is_inflated_by_one_plus_delta(gradients):
     b_s, m2 = b_s_of(gradients), np.mean(np.sum(gradients**2, 1))
     for batch in (1, 2, 3):
         draws = itertools.product(range(len(gradients)), repeat=batch)
-        found = np.mean([np.sum(gradients[list(draw)].sum(0) ** 2) for draw in draws])
-        assert found == pytest.approx(batch * m2 * (1 + (batch - 1) / b_s), rel=1e-12)
+        result = np.mean([np.sum(gradients[list(draw)].sum(0) ** 2) for draw in draws])
+        assert result == pytest.approx(batch * m2 * (1 + (batch - 1) / b_s), rel=1e-12)
 
 
 def test_gain_efficiency_and_cosine_are_the_same_number(gradients):
@@ -158,7 +158,7 @@ def test_gain_efficiency_and_cosine_are_the_same_number(gradients):
     assert cosine == pytest.approx(1 / (1 + 2 * phi / 2), rel=1e-12)
 
 
-def test_the_norm_test_asks_for_b_simple_over_eta_squared(gradients):
+def test_the_norm_test_requires_b_simple_over_eta_squared(gradients):
     s2, mu2 = truth_of(gradients)
     eta = 0.5
     batch = s2 / mu2 / eta**2
@@ -186,12 +186,12 @@ def test_the_diversity_of_a_sub_sample_is_too_small_by_a_known_factor(gradients)
 def test_the_ends_are_where_fieller_puts_them():
     rng = np.random.default_rng(3)
     top, bottom = 5 + rng.standard_normal(BLOCKS), 2 + rng.standard_normal(BLOCKS)
-    found = ratio_of(np.ones(BLOCKS), top, bottom, np.array([0]))
-    assert found.resolved[0]
-    for end in (found.low[0], found.high[0]):
+    result = ratio_of(np.ones(BLOCKS), top, bottom, np.array([0]))
+    assert result.resolved[0]
+    for end in (result.low[0], result.high[0]):
         off = top - end * bottom
         assert abs(off.mean()) == pytest.approx(1.753 * off.std(ddof=1) / math.sqrt(BLOCKS))
-    assert found.low[0] < top.mean() / bottom.mean() < found.high[0]
+    assert result.low[0] < top.mean() / bottom.mean() < result.high[0]
 
 
 def test_a_denominator_within_its_noise_has_a_lower_end_only():
@@ -199,10 +199,10 @@ def test_a_denominator_within_its_noise_has_a_lower_end_only():
     top, noise = 5 + rng.standard_normal(BLOCKS), rng.standard_normal(BLOCKS)
     for mean in (0.2, 0.0, -3.0):
         bottom = noise - noise.mean() + mean
-        found = ratio_of(np.ones(BLOCKS), top, bottom, np.array([0]))
-        assert not found.resolved[0]
-        assert found.high[0] == math.inf
-        off = top - found.low[0] * (bottom if mean > 0 else bottom - mean)
+        result = ratio_of(np.ones(BLOCKS), top, bottom, np.array([0]))
+        assert not result.resolved[0]
+        assert result.high[0] == math.inf
+        off = top - result.low[0] * (bottom if mean > 0 else bottom - mean)
         assert off.mean() == pytest.approx(1.753 * off.std(ddof=1) / math.sqrt(BLOCKS))
 
 
@@ -245,7 +245,7 @@ def test_a_step_is_scaled_by_other_steps_only():
 # --- averages -------------------------------------------------------------------------------------
 
 
-def test_nothing_is_said_too_early_nor_of_zero_gradients():
+def test_no_estimate_too_early_or_from_zero_gradients():
     rng = np.random.default_rng(5)
     sums = drawn(rng, np.ones(FEWEST), np.full(FEWEST, 10.0), np.full(FEWEST, 64.0))
     assert averaged(sums[:-1]).estimate() is None
@@ -277,30 +277,32 @@ def test_gradients_in_other_units_change_moments_only():
 
 
 @pytest.mark.parametrize("steps", [5, 300, 2 * REMEMBERED + 700])
-def test_the_state_is_the_same_bits(steps):
+def test_a_restored_average_is_bitwise_identical(steps):
     rng = np.random.default_rng(7)
     sums = drawn(rng, np.ones(steps + 9), np.full(steps + 9, 90.0), np.full(steps + 9, 64.0))
-    whole, first = averaged(sums), averaged(sums[:steps])
+    uninterrupted, first = averaged(sums), averaged(sums[:steps])
     resumed = NoiseAverage()
     resumed.add(sums[0])
     resumed.load_state(first.state())
-    for one in sums[steps:]:
-        resumed.add(one)
-    assert len(whole.state().tensors["steps"].tensor) <= REMEMBERED
-    assert whole.state().tensors["steps"].tensor.equal(resumed.state().tensors["steps"].tensor)
-    assert whole.estimate() == resumed.estimate()
+    for entry in sums[steps:]:
+        resumed.add(entry)
+    assert len(uninterrupted.state().tensors["steps"].tensor) <= REMEMBERED
+    assert (
+        uninterrupted.state().tensors["steps"].tensor.equal(resumed.state().tensors["steps"].tensor)
+    )
+    assert uninterrupted.estimate() == resumed.estimate()
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_gradients_that_shrink_do_not_hold_it_back(seed):
+def test_the_estimate_tracks_shrinking_gradients(seed):
     """Squares fall 100-fold and more over 500 steps, B_S rises from 20 to 2000."""
     steps, batch = 500, 128.0
     rise = np.linspace(0.0, 1.0, steps)
     s2_t, b_s_t = 100.0 * 100.0**-rise, 20.0 * 100.0**rise
     sums = drawn(np.random.default_rng(seed), s2_t, b_s_t, np.full(steps, batch), dimension=300)
     average, resolved = NoiseAverage(), 0
-    for t, one in enumerate(sums):
-        average.add(one)
+    for t, entry in enumerate(sums):
+        average.add(entry)
         estimate = average.estimate() if t % 50 == 49 else None
         if estimate is None:
             continue
@@ -310,21 +312,21 @@ def test_gradients_that_shrink_do_not_hold_it_back(seed):
         else:
             assert estimate.low < b_s_t[t]
     assert resolved >= 7
-    plain = np.mean([one.moments() for one in sums], 0)
+    plain = np.mean([entry.moments() for entry in sums], 0)
     assert 1.0 + plain[0] / plain[1] < b_s_t[-1] / 10
 
 
-def test_a_bound_rests_on_the_steps_that_still_tell_most():
+def test_a_lower_bound_ignores_outdated_steps():
     """Steps of another time, with a mean gradient a hundred times larger, do not lower it."""
     rng = np.random.default_rng(12)
     b_s_t = np.repeat([100.0, 10_000.0], [250, 250])
-    found = []
+    result = []
     for _ in range(20):
-        found.append(estimate_of(drawn(rng, 1.0 / b_s_t, b_s_t, np.full(500, 64.0), dimension=30)))
-        assert found[-1].steps < 500
-    assert sum(one.low <= 10_000 <= one.high for one in found) >= 16
-    assert sum(one.resolved for one in found) <= 3
-    assert np.median([one.low for one in found]) > 1000
+        result.append(estimate_of(drawn(rng, 1.0 / b_s_t, b_s_t, np.full(500, 64.0), dimension=30)))
+        assert result[-1].steps < 500
+    assert sum(entry.low <= 10_000 <= entry.high for entry in result) >= 16
+    assert sum(entry.resolved for entry in result) <= 3
+    assert np.median([entry.low for entry in result]) > 1000
 
 
 def test_a_growing_batch_counts_for_more():
@@ -343,12 +345,12 @@ def test_a_growing_batch_counts_for_more():
     ("b_s", "dimension", "groups", "steps"),
     [(60.0, 100, 2, 30), (300.0, 100, 4, 200), (3000.0, 1000, 8, 400), (60.0, 8, 4, 300)],
 )
-def test_intervals_cover_as_often_as_they_say(b_s, dimension, groups, steps):
+def test_intervals_have_their_nominal_coverage(b_s, dimension, groups, steps):
     rng = np.random.default_rng(10)
-    ones = np.ones(steps)
+    unit = np.ones(steps)
     covered = 0
     for _ in range(120):
-        sums = drawn(rng, ones, b_s * ones, 64 * ones, groups, dimension)
+        sums = drawn(rng, unit, b_s * unit, 64 * unit, groups, dimension)
         estimate = estimate_of(sums)
         covered += estimate.low <= b_s <= estimate.high
         assert estimate.resolved == (estimate.high < math.inf)
@@ -363,15 +365,15 @@ def test_noise_inside_ranks_leaves_out_what_ranks_differ_by():
     like, unlike = [], []
     for _ in range(60):
         samples = rng.standard_normal((2, 3, 4, 5))
-        for apart, found in ((0.0, like), (3.0, unlike)):
+        for apart, result in ((0.0, like), (3.0, unlike)):
             given_ = samples + apart * np.array([1.0, -1.0])[:, None, None, None]
             ranks = sums_of(given_.reshape(24, 5), (12, 12))
             micro = sums_of(given_.reshape(24, 5), (4,) * 6)
             inside = within_ranks(micro.weighted_sq, ranks.weighted_sq, 6, 2)
-            found.append((ranks.moments()[0], inside))
+            result.append((ranks.moments()[0], inside))
     assert np.mean([w for _, w in like]) == pytest.approx(5.0, rel=0.1)
     assert [w for _, w in like] == pytest.approx([w for _, w in unlike])
-    alike, skewed = (data_skew(*np.array(found).T) for found in (like, unlike))
+    alike, skewed = (data_skew(*np.array(result).T) for result in (like, unlike))
     assert not alike.skewed
     assert alike.ratio == pytest.approx(1.0, abs=0.3)
     assert skewed.skewed
@@ -385,15 +387,15 @@ def test_too_little_is_known_of_the_noise_inside_ranks():
     assert data_skew(np.ones(20), np.zeros(20)) is None
 
 
-# --- words ----------------------------------------------------------------------------------------
+# --- formatting -----------------------------------------------------------------------------------
 
 
-def test_words():
-    seen = NoiseEstimate(3100.0, 2200.0, 4600.0, True, 1.0, 1.0, 10)
-    assert noise_in_words(seen) == "B_S 3.1k [2.2k-4.6k]"
-    assert efficiency_in_words(seen, 512) == "sample efficiency 86 %"
+def test_estimates_are_formatted_compactly():
+    estimate = NoiseEstimate(3100.0, 2200.0, 4600.0, True, 1.0, 1.0, 10)
+    assert noise_in_words(estimate) == "B_S 3.1k [2.2k-4.6k]"
+    assert efficiency_in_words(estimate, 512) == "sample efficiency 86 %"
     bound = NoiseEstimate(-5.0, 4200.0, math.inf, False, 1.0, -1.0, 10)
     assert noise_in_words(bound) == "B_S at least 4.2k"
     assert efficiency_in_words(bound, 512) == "sample efficiency at least 89 %"
-    words = [short(x) for x in (1.0, 9.96, 870, 999.6, 33_000, 1.2e6, 2.5e9, 7e12)]
-    assert words == ["1.0", "10", "870", "1.0k", "33k", "1.2M", "2.5G", "7T"]
+    texts = [short(x) for x in (1.0, 9.96, 870, 999.6, 33_000, 1.2e6, 2.5e9, 7e12)]
+    assert texts == ["1.0", "10", "870", "1.0k", "33k", "1.2M", "2.5G", "7T"]

@@ -61,9 +61,9 @@ def test_equal_to_a_backward_for_each_sample(case):
     loss = loss_for(spec)
     per_sample = PerSample(module, loss)
     expected = one_by_one(module, loss, inputs, targets)
-    found = per_sample.gradients(inputs, targets)
-    assert list(found.parts) == [name for name, _ in module.named_parameters()] == per_sample.names
-    for position, g in enumerate(found.parts.values()):
+    result = per_sample.gradients(inputs, targets)
+    assert list(result.parts) == [name for name, _ in module.named_parameters()] == per_sample.names
+    for position, g in enumerate(result.parts.values()):
         torch.testing.assert_close(g, torch.stack([row[position] for row in expected]))
     squares_BL = torch.tensor([[float(g.square().sum()) for g in row] for row in expected])
     for chunk in (1, 2, None):
@@ -71,8 +71,8 @@ def test_equal_to_a_backward_for_each_sample(case):
         assert norms_BL.dtype == torch.float64
         torch.testing.assert_close(norms_BL, squares_BL.double(), rtol=1e-6, atol=1e-12)
     flat_NP = torch.stack([torch.cat([g.flatten() for g in row]) for row in expected])
-    torch.testing.assert_close(found.total(), flat_NP.sum(0))
-    torch.testing.assert_close(found.products(found), flat_NP @ flat_NP.T)
+    torch.testing.assert_close(result.total(), flat_NP.sum(0))
+    torch.testing.assert_close(result.products(result), flat_NP @ flat_NP.T)
     assert all(p.grad is None for p in module.parameters())
 
 
@@ -102,13 +102,13 @@ def test_only_trainable_parameters_and_a_tied_one_once():
     def loss(module: nn.Module, x: Tensor, y: Tensor) -> Tensor:
         return (module(x) - y).square().sum(1)
 
-    found = PerSample(module, loss).gradients(inputs, targets)
-    assert list(found.parts) == ["first.weight", "first.bias"]
+    result = PerSample(module, loss).gradients(inputs, targets)
+    assert list(result.parts) == ["first.weight", "first.bias"]
     expected = one_by_one(module, loss, inputs, targets)
-    torch.testing.assert_close(found.parts["first.weight"], torch.stack([e[0] for e in expected]))
+    torch.testing.assert_close(result.parts["first.weight"], torch.stack([e[0] for e in expected]))
 
 
-def test_the_module_keeps_its_mode_and_every_sample_its_own_mask():
+def test_the_module_keeps_its_mode_and_dropout_differs_by_sample():
     model, spec = Mlp(widths=[32], dropout=0.5), VECTORS
     module = model.build(spec)
     inputs, targets = (t[:1].expand(6, *t.shape[1:]) for t in draw(spec, 1))
@@ -128,7 +128,7 @@ def test_batch_norm_is_refused_in_either_mode(training):
         PerSample(module, loss_for(IMAGES))
 
 
-def test_what_cannot_be_mapped_is_said():
+def test_a_model_that_vmap_cannot_map_is_reported():
     class Branches(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -146,7 +146,7 @@ def test_what_cannot_be_mapped_is_said():
 
 
 class OwnLoss(nn.Module):
-    """Of dictionaries, as models of one's own take them."""
+    """A custom model that takes dictionaries and computes its own loss."""
 
     def __init__(self):
         super().__init__()
@@ -164,6 +164,6 @@ def test_data_of_any_nesting():
     inputs, targets = Nested(tree, 5), Nested(None, 5)
     loss = loss_for(Spec("own", (), "float32", 0))
     expected = one_by_one(module, loss, inputs, targets)
-    found = PerSample(module, loss).squared_norms(inputs, targets, chunk=2)
-    wanted = [[float(g.square().sum()) for g in row] for row in expected]
-    torch.testing.assert_close(found, torch.tensor(wanted).double(), rtol=1e-6, atol=1e-12)
+    result = PerSample(module, loss).squared_norms(inputs, targets, chunk=2)
+    reference = [[float(g.square().sum()) for g in row] for row in expected]
+    torch.testing.assert_close(result, torch.tensor(reference).double(), rtol=1e-6, atol=1e-12)

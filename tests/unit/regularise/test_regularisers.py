@@ -183,7 +183,7 @@ def test_wasserstein_of_a_shift_is_its_square():
         (Noise(variance=3.0, per="step", decay=0.5), 12, 8, 1.0),
     ],
 )
-def test_noise_has_the_given_length(config, samples, step, expected):
+def test_noise_has_the_configured_norm(config, samples, step, expected):
     flat = FlatModel(nn.Linear(200, 200, dtype=torch.float64))
     running = config.build(flat, 4)
     noise = added_by(running, flat, step, samples)
@@ -211,28 +211,28 @@ def test_noise_follows_from_seed_and_step_and_is_apart_from_that_of_sam():
 @pytest.mark.parametrize("size", [2, 4])
 def test_counts_once_however_many_ranks(name, size, tmp_path):
     tree = BASE | {"regulariser": [KINDS[name]]}
-    one = trained(tree, [0]).outcomes[0].results["loss"]
+    single = trained(tree, [0]).outcomes[0].results["loss"]
     micro = BASE["batch"] | {"micro_batch": 5}
     many = train(tree | {"batch": micro}, size, tmp_path / "many")[0].results["loss"]
-    assert many == pytest.approx(one, rel=1e-12)
+    assert many == pytest.approx(single, rel=1e-12)
     plain = trained(BASE, [0]).outcomes[0].results["loss"]
-    assert abs(one - plain) > 1e-6
+    assert abs(single - plain) > 1e-6
 
 
 @pytest.mark.parametrize("name", KINDS)
 def test_resumes_bitwise(name, tmp_path):
     tree = BASE | {"regulariser": [KINDS[name], {"kind": "sam", "form": "average"}]}
-    whole = trained(tree | {"checkpoint": {"every_steps": 11}}, [0, 0])
-    again = train(tree, 2, whole.left_at(11, tmp_path / "parts"), resume="auto")
-    assert again[0].results == whole.outcomes[0].results
+    uninterrupted = trained(tree | {"checkpoint": {"every_steps": 11}}, [0, 0])
+    again = train(tree, 2, uninterrupted.left_at(11, tmp_path / "parts"), resume="auto")
+    assert again[0].results == uninterrupted.outcomes[0].results
 
 
-def test_goes_on_with_other_ranks(tmp_path):
+def test_resumes_with_another_world_size(tmp_path):
     kinds = [KINDS["spectral"], KINDS["wasserstein"], KINDS["noise"]]
     tree = BASE | {"regulariser": kinds}
-    whole = trained(tree | {"checkpoint": {"every_steps": 11}}, [0, 0])
-    again = train(tree, 3, whole.left_at(11, tmp_path / "parts"), resume="auto")
-    expected = whole.outcomes[0].results["loss"]
+    uninterrupted = trained(tree | {"checkpoint": {"every_steps": 11}}, [0, 0])
+    again = train(tree, 3, uninterrupted.left_at(11, tmp_path / "parts"), resume="auto")
+    expected = uninterrupted.outcomes[0].results["loss"]
     assert again[0].results["loss"] == pytest.approx(expected, rel=1e-12)
 
 
@@ -243,45 +243,45 @@ def test_replicas_resume_bitwise(node_of, tmp_path):
     exchange = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}
     sync = [{"kind": "average", "every": 4}]
     tree = BASE | {"regulariser": kinds, "exchange": exchange, "sync": sync}
-    whole = trained(tree | {"checkpoint": {"every_steps": 11}}, node_of)
-    loaded, parts = from_mapping(tree), whole.left_at(11, tmp_path / "parts")
+    uninterrupted = trained(tree | {"checkpoint": {"every_steps": 11}}, node_of)
+    loaded, parts = from_mapping(tree), uninterrupted.left_at(11, tmp_path / "parts")
     again = run_threads(
         len(node_of),
         lambda comm: run_on(World(comm), loaded, Options(out=parts, resume="auto")),
         node_of=node_of,
     )
-    assert again[0].results == whole.outcomes[0].results
-    fewer = train(tree, 1, whole.left_at(11, tmp_path / "fewer"), resume="auto")
+    assert again[0].results == uninterrupted.outcomes[0].results
+    fewer = train(tree, 1, uninterrupted.left_at(11, tmp_path / "fewer"), resume="auto")
     assert fewer[0].results["accuracy"] > 0.3
 
 
 def test_the_exchange_sees_the_gradient_of_the_data_alone(tmp_path):
-    """What is measured on the way is free of penalties and noise: they come after `apply`."""
+    """Measured gradients exclude penalties and noise, which are added after `apply`."""
 
     def first_gradient(comm: Communicator, regulariser: list[dict[str, Any]], folder: Path) -> Any:
         loaded = from_mapping(BASE | {"regulariser": regulariser, "train": {"steps": 1}})
         with open_session(loaded, World(comm), Options(out=folder)) as session:
-            settle, seen = session.exchange.apply, []
+            settle, gradients = session.exchange.apply, []
 
             def spy(**how: Any) -> Any:
                 unreached = settle(**how)
-                seen.append(session.flat.grads_P.clone())
+                gradients.append(session.flat.grads_P.clone())
                 return unreached
 
             session.exchange.apply = spy  # type: ignore[method-assign]
             run_training(session)
-            return seen[0], session.flat.grads_P.clone()
+            return gradients[0], session.flat.grads_P.clone()
 
     kinds = [KINDS["spectral"], KINDS["wasserstein"], KINDS["noise"]]
     (plain, _), *_ = run_threads(2, lambda comm: first_gradient(comm, [], tmp_path / "plain"))
-    (data, whole), *_ = run_threads(
+    (data, uninterrupted), *_ = run_threads(
         2, lambda comm: first_gradient(comm, kinds, tmp_path / "regularised")
     )
     assert torch.equal(plain, data)
-    assert not torch.equal(data, whole)
+    assert not torch.equal(data, uninterrupted)
 
 
-def test_spectral_draws_singular_values_to_one(tmp_path):
+def test_spectral_pulls_singular_values_to_one(tmp_path):
     tree = BASE | {"regulariser": [{"kind": "spectral", "strength": 1.0}]}
     tree |= {"train": {"steps": 150, "dtype": "float64"}, "lr": {"base": 0.02}}
     train(tree, 1, tmp_path / "run")
@@ -320,7 +320,7 @@ def test_sam_goes_with_any_exchange():
 def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
     tmp_path, monkeypatch
 ):
-    """As under MPI, where the exchange has a thread that works during the backward pass."""
+    """Runs the exchange in a thread during the backward pass, as under MPI."""
     tree = BASE | {
         "optimiser": {"kind": "sgd", "weight_decay": 0.1},
         "train": {"steps": 4},
@@ -339,7 +339,7 @@ def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
 @pytest.mark.parametrize(
     ("tables", "message"),
     [
-        ([KINDS["noise"], KINDS["noise per step"]], "stands 2 times"),
+        ([KINDS["noise"], KINDS["noise per step"]], "appears 2 times"),
         ([{"kind": "spectrl"}], 'did you mean "spectral"'),
         ([{"kind": "spectral", "streng": 1.0}], "unknown key regulariser.0.streng"),
         ([{"strength": 1.0}], "regulariser.0.kind is missing"),
@@ -347,7 +347,7 @@ def test_the_decay_of_top_k_is_that_of_the_parameters_not_of_their_neighbours(
         ([{"kind": "noise", "variance": 0.0}], "greater than 0"),
     ],
 )
-def test_refusals(tables, message):
+def test_invalid_configurations_are_rejected(tables, message):
     with pytest.raises(ConfigError, match=message):
         from_mapping(BASE | {"regulariser": tables})
 
