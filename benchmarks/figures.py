@@ -1,8 +1,8 @@
-"""Draws the figures of the documentation from the records that are kept.
+"""Draw the documentation's figures from the stored benchmark results.
 
 python -m benchmarks.figures [--out docs/figures] [NAME ...]
 
-Every figure has its function in the module that measures; here is what they share.
+Each figure's function is in the module that measures it; this module has the shared helpers.
 """
 
 from __future__ import annotations
@@ -43,21 +43,21 @@ FIGURES = {
     "local_descent": "studies.sources:draw_local",
     "leader_sgd": "studies.sources:draw_leader",
 }
-"""Name of the figure and the function that draws it from a folder of records."""
+"""Maps each figure's name to the function that draws it from a directory of results."""
 
 ROOT = Path(__file__).resolve().parents[1]
 BLUE, GREY, RED, BLACK = "#2a6f97", "#b0b7bd", "#c1121f", "#1b1b1b"
 
 
 def figure_of(name: str) -> Figure:
-    """The figure, from the records beside the module that draws it."""
-    where = FIGURES[name]
-    figure: Figure = resolve_name(where)(ROOT / where.partition(".")[0] / "results")
+    """Draw the named figure from the results directory next to the module that defines it."""
+    target = FIGURES[name]
+    figure: Figure = resolve_name(target)(ROOT / target.partition(".")[0] / "results")
     return figure
 
 
 def save(name: str, file: Path) -> None:
-    """Draw a figure into a file."""
+    """Draw the named figure and write it to a file."""
     from matplotlib import pyplot
 
     figure = figure_of(name)
@@ -71,10 +71,10 @@ def read_record(path: Path) -> dict[str, Any]:
 
 
 def panels_of(
-    rows: int, columns: int, size: tuple[float, float], title: str, **how: Any
+    rows: int, columns: int, size: tuple[float, float], title: str, **options: Any
 ) -> tuple[Figure, list[Axes]]:
-    """A figure and its panels, row by row."""
-    # Only who draws needs matplotlib, not who measures.
+    """Create a titled figure, and return it with its axes in row-major order."""
+    # Imported here, so that running a benchmark does not need matplotlib.
     import matplotlib
 
     matplotlib.use("svg")
@@ -82,7 +82,7 @@ def panels_of(
     from matplotlib import pyplot
 
     figure, panels = pyplot.subplots(
-        rows, columns, figsize=size, squeeze=False, layout="constrained", **how
+        rows, columns, figsize=size, squeeze=False, layout="constrained", **options
     )
     for panel in panels.flat:
         for side in ("top", "right"):
@@ -94,17 +94,17 @@ def panels_of(
 def bars(
     panel: Axes, rounds_of: Mapping[str, Sequence[float]], text: Callable[[float], str]
 ) -> None:
-    """A bar per system, first on top: the median of its rounds, which are dots."""
+    """Draw one horizontal bar per system at the median of its rounds, and each round as a dot."""
     systems = list(rounds_of)[::-1]
-    for place, system in enumerate(systems):
+    for row, system in enumerate(systems):
         rounds = rounds_of[system]
         ours = system.startswith(("hpctrain", "gather", "owner", "exclusive"))
         median = statistics.median(rounds)
-        panel.barh(place, median, color=BLUE if ours else GREY, height=0.65)
+        panel.barh(row, median, color=BLUE if ours else GREY, height=0.65)
         if len(rounds) > 1:
-            panel.plot(rounds, [place] * len(rounds), ".", color=BLACK, markersize=3)
-        at = (max(rounds), place)
-        panel.annotate(text(median), at, (4, 0), textcoords="offset points", va="center")
+            panel.plot(rounds, [row] * len(rounds), ".", color=BLACK, markersize=3)
+        anchor = (max(rounds), row)
+        panel.annotate(text(median), anchor, (4, 0), textcoords="offset points", va="center")
     panel.set_yticks(range(len(systems)), systems)
     low, high = panel.get_xlim()
     panel.set_xlim(low, high * (1.5 if panel.get_xscale() == "log" else 1.1))

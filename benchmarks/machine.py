@@ -1,4 +1,4 @@
-"""What a figure was measured on, for the records."""
+"""Describe the machine that a benchmark ran on, for its result file."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 def describe_machine() -> dict[str, Any]:
-    """Processor, cores, load and versions. Local."""
+    """Return the CPU model, core count, load average and package versions. Local."""
     model = "unknown"
     with open("/proc/cpuinfo") as cpuinfo:
         for line in cpuinfo:

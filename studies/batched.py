@@ -1,9 +1,9 @@
 """A run of hpctrain in which all replicas are rows of one tensor: the arithmetic without the ranks.
 
-Initial parameters, sample order, step sizes, mixing matrices and noise are hpctrain's own; only the
-loop is not. Several times cheaper than ranks on threads, where small replicas spend their time in
-calls. For an MLP, SGD, [exchange] kind "dense" or "none", and [[sync]] "gossip" with
-order = "before"; `studies.decentralised check` compares it with hpctrain itself.
+Initial parameters, sample order, learning rates, mixing matrices and noise are hpctrain's own; only
+the loop is not. Several times cheaper than ranks on threads, where small replicas spend their time
+in calls. For an MLP, SGD, [exchange] kind "dense" or "none", and [[sync]] "gossip" with order =
+"before"; `studies.decentralised check` compares it with hpctrain itself.
 """
 
 from __future__ import annotations
@@ -81,25 +81,25 @@ class Replicas:
     def evaluate(self, params_RP: Tensor, split: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
         """(R,) losses and accuracies, one row after the other."""
         inputs, targets = split
-        found = []
+        result = []
         for params_P in params_RP:
             outputs = self.outputs(params_P[None], inputs[None])[0]
             correct = (outputs.argmax(1) == targets).float().mean()
-            found.append(torch.stack([F.cross_entropy(outputs, targets), correct]))
-        losses, accuracies = torch.stack(found).unbind(1)
+            result.append(torch.stack([F.cross_entropy(outputs, targets), correct]))
+        losses, accuracies = torch.stack(result).unbind(1)
         return losses, accuracies
 
 
 @dataclass(frozen=True)
 class Moment:
-    """Where a training is after some steps."""
+    """The state of a training after some steps."""
 
     steps: int
     replicas: Replicas
     distance: float
     """sqrt(mean of |x_i - mean|^2)"""
     training_loss: float
-    """Of the step's batch, before its update, each replica at its own parameters."""
+    """Loss of the step's batch before the update, with each replica at its own parameters."""
 
 
 def train(

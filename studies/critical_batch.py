@@ -10,9 +10,10 @@ Interpolating least squares, n = 256 rows of d = 32 features, float64:
 The noise of g vanishes with the gradient: E|g - grad f|^2 = M(w) |grad f(w)|^2 / B. `blocks` and
 `coordinates` have M(w) = d - 1 = 31 at every w (see `blocked`); for Gaussian rows M depends on w.
 Counted are iterations until the loss, averaged over 32 trajectories, is 1e-3 of that at the start.
-The step size is the best of a grid in factors of 2^(1/4), every trajectory meets the same samples
-at all step sizes. Three seeds: another problem and other samples. For known M the expected loss
-obeys a recursion in closed form, which gives the same counts without chance (`expected`).
+The learning rate is the best of a grid in factors of 2^(1/4), every trajectory meets the same
+samples at all learning rates. Three seeds: another problem and other samples. For known M the
+expected loss obeys a recursion in closed form, which gives the same counts without chance
+(`expected`).
 
 Stich, Mohtashami, Jaggi 2021, arXiv 2103.02351: iterations grow as 1 + M/B + tau.
 """
@@ -54,9 +55,9 @@ BATCHES = [1, 2, 4, 8, 16, 32, 64, 128, 256]
 DELAYS = [0, 2, 4, 8, 16, 32, 64, 128, 256]
 BOTH = [(batch, delay) for batch in (4, 16, 64) for delay in (2, 16, 64)]
 BEST = 0.05
-"""Step size times L that is about the best of `blocks` for one sample and no delay."""
+"""Approximately the best learning rate times L of `blocks`, for one sample and no delay."""
 GRID = np.arange(-12, 9) / 4
-"""Exponents of 2: step sizes tried, as multiples of 1 / (L (1 + M/B + tau))."""
+"""Exponents of 2: learning rates tried, as multiples of 1 / (L (1 + M/B + tau))."""
 
 Array = np.ndarray
 
@@ -138,7 +139,7 @@ PROBLEMS = {
 def iterations(
     problem: Problem, batch: int, delay: int, lrs_G: Array, seed: int, *, first: bool = False
 ) -> list[int | None]:
-    """Iterations to the target at each step size; None: not within 8 times what is expected.
+    """Return the iterations to the target by learning rate; None beyond 8 times the expected.
 
     With `first` it ends when one of them is there: all others take longer.
     """
@@ -147,7 +148,7 @@ def iterations(
     sums = np.zeros((delay + 1, *errors_RGD.shape))
     half = problem.spectrum / 2
     start = float((half * problem.solution**2).sum())
-    found: list[int | None] = [None] * len(lrs_G)
+    result: list[int | None] = [None] * len(lrs_G)
     limit = round(8 * math.log(1 / TARGET) * CONDITION * (1 + D / batch + delay))
     for step in range(limit):
         rows_RBD = problem.rows[rng.integers(0, N, (TRAJECTORIES, batch))]
@@ -157,11 +158,11 @@ def iterations(
             errors_RGD -= lrs_G[:, None] * sums[(step - delay) % (delay + 1)]
         losses_G = (errors_RGD**2 @ half).mean(0) / start
         for place in np.flatnonzero(losses_G <= TARGET):
-            found[place] = found[place] or step + 1
-        alive = [f is None and x < 1e6 for f, x in zip(found, losses_G, strict=True)]
-        if not any(alive) or (first and any(found)):
+            result[place] = result[place] or step + 1
+        alive = [f is None and x < 1e6 for f, x in zip(result, losses_G, strict=True)]
+        if not any(alive) or (first and any(result)):
             break
-    return found
+    return result
 
 
 def expected_losses(lr: float, noise: float, batch: int, delay: int, steps: int) -> Array:
@@ -192,7 +193,7 @@ def expected_losses(lr: float, noise: float, batch: int, delay: int, steps: int)
 
 
 def expected(batch: int, delay: int, noise: float = D - 1) -> dict[str, Any]:
-    """Iterations by the expected loss, at the best step size of the grid."""
+    """Return the iterations that the expected loss needs at the grid's best learning rate."""
     best: dict[str, Any] = {"iterations": 10**6}
     scale = 1 + noise / batch + delay
     limit = round(CONDITION * math.log(1 / TARGET) * scale)
@@ -205,20 +206,20 @@ def expected(batch: int, delay: int, noise: float = D - 1) -> dict[str, Any]:
 
 
 def tuned(problem: Problem, noise: float, batch: int, delay: int, seed: int) -> dict[str, Any]:
-    """Iterations at the best step size of the grid, and that step size times L."""
+    """Return the iterations at the grid's best learning rate, and that rate times L."""
     scaled_G = 2.0**GRID / (1 + noise / batch + delay)
-    found = iterations(problem, batch, delay, scaled_G / problem.smoothness, seed, first=True)
-    count, place = min((count, place) for place, count in enumerate(found) if count)
+    result = iterations(problem, batch, delay, scaled_G / problem.smoothness, seed, first=True)
+    count, place = min((count, place) for place, count in enumerate(result) if count)
     if place in (0, len(GRID) - 1):
-        raise RuntimeError(f"the best step size at B = {batch}, tau = {delay} ends the grid")
+        raise RuntimeError(f"the best learning rate at B = {batch}, tau = {delay} ends the grid")
     return {"iterations": count, "lr_L": float(scaled_G[place])}
 
 
 def rules(base: float, noise: float, batch: int, delay: int) -> dict[str, float]:
-    """Step sizes times L by hpctrain's [lr] kind = "stich", and with the delay counted once.
+    """Return learning rates times L by [lr] kind = "stich", and with the delay counted once.
 
-    From the best step size for one sample and no delay; counted once also from that of the theorem,
-    1 / (1 + M).
+    Both start from the best rate for one sample and no delay. The second also starts from the
+    theorem's rate, 1 / (1 + M).
     """
 
     def once(base: float) -> float:
@@ -233,9 +234,9 @@ def rules(base: float, noise: float, batch: int, delay: int) -> dict[str, float]
 
 
 def limit(noise: float, delay: int) -> float:
-    """Largest step size times L at B = 1 at which the expected loss falls, for small step sizes.
+    """Return the largest learning rate times L at B = 1 at which the expected loss falls.
 
-    The delayed recursion e' = -a e(t - tau) answers a pulse with squares that sum to
+    For small rates, the delayed recursion e' = -a e(t - tau) answers a pulse with squares of sum
     tan(pi/4 + a tau/2) / (2 a); noise is a^2 M times those: a M tan(pi/4 + a tau/2) = 2. Without
     noise a tau = pi/2, without delay a M = 2.
     """
@@ -272,11 +273,11 @@ def study(name: str, log: Any) -> dict[str, Any]:
                 base = best["lr_L"]
             lrs = rules(base, noise, batch, delay)
             lrs_G = np.array(list(lrs.values())) / problem.smoothness
-            found = dict(zip(lrs, iterations(problem, batch, delay, lrs_G, seed), strict=True))
+            measured = dict(zip(lrs, iterations(problem, batch, delay, lrs_G, seed), strict=True))
             row = rows.setdefault((batch, delay), {})
-            for key, value in (best | found).items():
+            for key, value in (best | measured).items():
                 row.setdefault(key, []).append(value)
-            log(name, seed, batch, delay, best, found)
+            log(name, seed, batch, delay, best, measured)
         ends.append(problem.noise(late(problem, base, seed)))
     by_batch = [[rows[b, 0]["iterations"][i] for b in BATCHES] for i in range(len(SEEDS))]
     by_delay = [[rows[1, t]["iterations"][i] for t in DELAYS] for i in range(len(SEEDS))]
@@ -369,12 +370,12 @@ def through_hpctrain(base: float, batch: int, delay: int, steps: int, ranks: int
         losses.append(float(errors_D**2 @ problem.spectrum / 2))
     start = float(problem.solution**2 @ problem.spectrum / 2)
     difference = np.abs(params_D - (errors_D + problem.solution)).max()
-    there = np.flatnonzero(np.array(losses) <= TARGET * start)
+    actual = np.flatnonzero(np.array(losses) <= TARGET * start)
     return {
         "batch": batch, "delay": delay, "steps": steps, "ranks": ranks, "lr_L": lr / 2,
         "largest_difference": float(difference / np.abs(problem.solution).max()),
         "loss": loss, "loss_of_recursion": losses[-1], "loss_at_start": start,
-        "reached": int(there[0]) + 1 if len(there) else None,
+        "reached": int(actual[0]) + 1 if len(actual) else None,
     }  # fmt: skip
 
 
@@ -412,11 +413,11 @@ def draw(results: Path) -> Figure:
     }
     rows = [r for r in record["problems"]["blocks"]["rows"] if r["batch"] == 1]
     for key, (label, color) in kinds.items():
-        found = [
+        result = [
             (row["delay"], statistics.fmean(c / b for c, b in zip(row[key], row["iterations"],
              strict=True))) for row in rows if None not in row[key]
         ]  # fmt: skip
-        rules.plot(*np.array(found).T, "o-", color=color, markersize=3, linewidth=1, label=label)
+        rules.plot(*np.array(result).T, "o-", color=color, markersize=3, linewidth=1, label=label)
         lost = [row["delay"] for row in rows if None in row[key]]
         rules.plot(lost, [6.5] * len(lost), "x", color=color)
     for panel in (delays, rules):

@@ -4,12 +4,12 @@
     python -m studies.decentralised check --log CHECK.jsonl
     python -m studies.decentralised summary --log LOG.jsonl --checks CHECK.jsonl --out FILE.json
 
-16 replicas, an MLP on the first 4,096 images of Fashion-MNIST, 200 steps whatever the batch, step
-size in proportion to the batch and divided by 10 after 40 % and 80 % of the steps, warm-up over the
-first 1 %: the recipe of arXiv 2306.02913, there with ResNets and 6,000 steps. `csgd` sums gradients
-over all ranks at every step; the graphs are those of [[sync]] kind = "gossip", order = "before".
-`sam` is `csgd` with average-direction noise of the length that the consensus distance of `ring` had
-with the same seed, phase by phase.
+16 replicas, an MLP on the first 4,096 images of Fashion-MNIST, 200 steps whatever the batch,
+learning rate in proportion to the batch and divided by 10 after 40 % and 80 % of the steps, warm-up
+over the first 1 %: the recipe of arXiv 2306.02913, there with ResNets and 6,000 steps. `csgd` sums
+gradients over all ranks at every step; the graphs are those of [[sync]] kind = "gossip", order =
+"before". `sam` is `csgd` with average-direction noise of the length that the consensus distance of
+`ring` had with the same seed, phase by phase.
 
 `run` takes the batched form of hpctrain's arithmetic (studies.batched); `check` trains seed 0 by
 hpctrain itself, its ranks on threads. Both append a line per finished training and skip those that
@@ -51,7 +51,7 @@ SAMPLES = 4096
 STEPS = 200
 WARMUP_STEPS = 2
 PHASES = [80, 160, 200]
-"""Steps after which a phase of constant step size ends."""
+"""Steps after which a phase of constant learning rate ends."""
 LOOK_AT = [80, 200]
 """Steps after which replicas are examined: the end of the first phase, and of training."""
 CURVE_EVERY = 4
@@ -64,7 +64,7 @@ Runs = dict[tuple[str, str, int], Any]
 
 @dataclass(frozen=True)
 class Setting:
-    """What all systems that are compared have in common."""
+    """The configuration that all compared systems share."""
 
     batch_global: int
     lr: float
@@ -81,7 +81,7 @@ SETTINGS = {
     "large, lr 0.4": (Setting(2048, 0.4), ["csgd", "ring", "sam"]),
     "small": (Setting(256, 0.1), ["csgd", "ring", "exponential"]),
 }
-"""With momentum the step size is a tenth: lr / (1 - momentum) stays."""
+"""Runs with momentum use a tenth of the learning rate, which keeps lr / (1 - momentum)."""
 
 T_975 = {1: 12.706, 2: 4.303, 3: 3.182, 4: 2.776, 5: 2.571, 6: 2.447, 7: 2.365, 8: 2.306, 9: 2.262}
 """Student's t, two-sided 95 %, by degrees of freedom."""
@@ -122,15 +122,15 @@ def tables(setting: Setting, system: str, seed: int) -> dict[str, Any]:
 def noise_lengths(ring: dict[str, Any]) -> dict[int, float]:
     """First step of each phase -> root mean square of the ring's consensus distance in it."""
     starts = [0, *PHASES[:-1]]
-    found = {}
+    result = {}
     for start, stop in zip(starts, PHASES, strict=True):
         squares = [d * d for steps, d in ring["distances"] if start < steps <= stop]
-        found[start] = math.sqrt(statistics.mean(squares))
-    return found
+        result[start] = math.sqrt(statistics.mean(squares))
+    return result
 
 
 def measure(tree: dict[str, Any], task: batched.Task, lengths: dict[int, float]) -> dict[str, Any]:
-    """Train in batched form and look at what came out."""
+    """Train in batched form, and evaluate the result."""
     run = from_mapping(tree).run
     result: dict[str, Any] = {"evaluations": {}, "landscape": {}, "distances": [], "losses": []}
     for moment in batched.train(run, task, REPLICAS, lengths):
@@ -148,17 +148,17 @@ def measure(tree: dict[str, Any], task: batched.Task, lengths: dict[int, float])
 def evaluations(replicas: batched.Replicas, task: batched.Task) -> dict[str, float]:
     """The average of the replicas and every one of them on the held-out set."""
     losses, accuracies = replicas.evaluate(replicas.params_RP.mean(0, keepdim=True), task.test)
-    found = {"loss": float(losses), "accuracy": float(accuracies)}
+    result = {"loss": float(losses), "accuracy": float(accuracies)}
     if len(replicas.params_RP) > 1:
         for name, values_R in zip(
             ("loss", "accuracy"), replicas.evaluate(replicas.params_RP, task.test), strict=True
         ):
-            found |= {
+            result |= {
                 f"replica_{name}_min": float(values_R.min()),
                 f"replica_{name}_mean": float(values_R.mean()),
                 f"replica_{name}_max": float(values_R.max()),
             }
-    return found
+    return result
 
 
 def landscape(replicas: batched.Replicas, task: batched.Task, seed: int) -> dict[str, float]:
@@ -180,15 +180,15 @@ def jobs(seeds: int) -> Iterator[tuple[str, str, int]]:
 
 def read_log(path: Path) -> Runs:
     lines = path.read_text().splitlines() if path.exists() else []
-    found = [json.loads(line) for line in lines]
-    return {(line["setting"], line["system"], line["seed"]): line for line in found}
+    result = [json.loads(line) for line in lines]
+    return {(line["setting"], line["system"], line["seed"]): line for line in result}
 
 
-def append(log: Path, name: str, system: str, seed: int, found: dict[str, Any]) -> dict[str, Any]:
-    line = {"setting": name, "system": system, "seed": seed, **found}
+def append(log: Path, name: str, system: str, seed: int, result: dict[str, Any]) -> dict[str, Any]:
+    line = {"setting": name, "system": system, "seed": seed, **result}
     with log.open("a") as file:
         file.write(json.dumps(line) + "\n")
-    end = found.get("evaluations", {}).get(str(STEPS))
+    end = result.get("evaluations", {}).get(str(STEPS))
     print(name, system, seed, end and end["accuracy"], flush=True)
     return line
 
@@ -203,8 +203,8 @@ def run_all(log: Path, seeds: int) -> None:
         tree = tables(SETTINGS[name][0], system, seed)
         task = task or batched.Task.of(from_mapping(tree).run)
         lengths = noise_lengths(done[name, "ring", seed]) if system == "sam" else {}
-        found = measure(tree, task, lengths)
-        done[name, system, seed] = append(log, name, system, seed, found)
+        result = measure(tree, task, lengths)
+        done[name, system, seed] = append(log, name, system, seed, result)
 
 
 def check_all(log: Path) -> None:
@@ -212,8 +212,8 @@ def check_all(log: Path) -> None:
     done = read_log(log)
     for name, system, seed in jobs(1):
         if (name, system, seed) not in done and system != "sam":
-            found = by_hpctrain(tables(SETTINGS[name][0], system, seed))
-            append(log, name, system, seed, {"evaluations": found})
+            result = by_hpctrain(tables(SETTINGS[name][0], system, seed))
+            append(log, name, system, seed, {"evaluations": result})
 
 
 def by_hpctrain(tree: dict[str, Any]) -> dict[str, Any]:
@@ -254,7 +254,7 @@ def summarise(done: Runs) -> dict[str, Any]:
         settings[name] = {
             "setting": asdict(setting),
             "systems": {
-                system: describe(found, runs["csgd"]) for system, found in runs.items() if found
+                system: describe(result, runs["csgd"]) for system, result in runs.items() if result
             },
         }
     return {
@@ -278,9 +278,9 @@ def describe(runs: dict[int, Any], exact: dict[int, Any]) -> dict[str, Any]:
             "accuracy": interval([at_end(run) - at_end(other) for run, other in pairs]),
             "top_eigenvalue": interval([top(run) - top(other) for run, other in pairs]),
         }
-    for what in ("evaluations", "landscape"):
-        result[what] = {
-            str(step): intervals([run[what][str(step)] for run in ended.values()])
+    for measure_name in ("evaluations", "landscape"):
+        result[measure_name] = {
+            str(step): intervals([run[measure_name][str(step)] for run in ended.values()])
             for step in LOOK_AT
         }
     curves = [run["distances"] for run in ended.values()]
@@ -293,8 +293,8 @@ def describe(runs: dict[int, Any], exact: dict[int, Any]) -> dict[str, Any]:
 
 
 def compare(done: Runs, checks: Runs) -> list[dict[str, Any]]:
-    """What hpctrain itself and the batched form reached."""
-    found = []
+    """Return the results of hpctrain itself next to those of the batched form."""
+    result = []
     for key, check in checks.items():
         if key not in done:
             continue
@@ -302,8 +302,8 @@ def compare(done: Runs, checks: Runs) -> list[dict[str, Any]]:
         names = dict(zip(("setting", "system", "seed"), key, strict=True))
         for measured in ("loss", "accuracy"):
             names |= {measured: ours[measured], f"batched_{measured}": batch[measured]}
-        found.append(names)
-    return found
+        result.append(names)
+    return result
 
 
 def at_end(run: dict[str, Any]) -> float:
@@ -316,9 +316,9 @@ def top(run: dict[str, Any]) -> float:
     return value
 
 
-def intervals(found: list[dict[str, float]]) -> dict[str, Any]:
-    """Of every number, over runs."""
-    return {key: interval([one[key] for one in found]) for key in found[0]}
+def intervals(result: list[dict[str, float]]) -> dict[str, Any]:
+    """Return the confidence interval of every number over the runs."""
+    return {key: interval([entry[key] for entry in result]) for key in result[0]}
 
 
 def draw(results: Path) -> Figure:
@@ -327,10 +327,10 @@ def draw(results: Path) -> Figure:
     title = f"Decentralised SGD, {record['replicas']} replicas, Fashion-MNIST"
     figure, (gaps, distances) = panels_of(1, 2, (10, 4.4), title)
     rows = [
-        (f"{name}: {system}", found["minus_csgd"]["accuracy"], system)
+        (f"{name}: {system}", result["minus_csgd"]["accuracy"], system)
         for name, setting in record["settings"].items()
-        for system, found in setting["systems"].items()
-        if "minus_csgd" in found and len(found["seeds"]) > 1
+        for system, result in setting["systems"].items()
+        if "minus_csgd" in result and len(result["seeds"]) > 1
     ]
     for place, (_, gap, system) in enumerate(rows[::-1]):
         low, high = (100 * (gap["mean"] + sign * gap["half_width_95"]) for sign in (-1, 1))
@@ -342,10 +342,10 @@ def draw(results: Path) -> Figure:
     gaps.set_xscale("symlog", linthresh=2)
     gaps.set_xticks(ticks := [-50, -10, -2, -1, 0, 1, 2, 10, 50], map(str, ticks))
     gaps.set_xlabel("accuracy less that of csgd, points; line: 95 % interval")
-    for place, (system, found) in enumerate(record["settings"]["large"]["systems"].items()):
-        if "distances" in found:
+    for place, (system, result) in enumerate(record["settings"]["large"]["systems"].items()):
+        if "distances" in result:
             distances.plot(
-                *np.array(found["distances"]).T, color=f"C{place}", linewidth=1.2, label=system
+                *np.array(result["distances"]).T, color=f"C{place}", linewidth=1.2, label=system
             )
     distances.set_yscale("log")
     distances.set_xlabel("steps")
@@ -360,7 +360,7 @@ def main() -> None:
     parser.add_argument("--log", type=Path, required=True, help="a JSON line per training")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--checks", type=Path, help="the log of `check`, for `summary`")
-    parser.add_argument("--out", type=Path, help="the record that `summary` writes")
+    parser.add_argument("--out", type=Path, help="the result file that `summary` writes")
     args = parser.parse_args()
     torch.set_num_threads(1)
     if args.verb == "run":

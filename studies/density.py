@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 NODES = 4
 TARGETS = [0.2, 0.1, 0.05]
-"""Of (f - f*) / (f(0) - f*)."""
+"""Targets for the relative suboptimality (f - f*) / (f(0) - f*)."""
 LIMIT = 1.05
 CHECK = 5
 COSTS = {
@@ -66,14 +66,14 @@ def tuned(compressor: Any, cost: Any) -> Rule:
 
 
 def compress(compressor: str, a: np.ndarray, counts: np.ndarray, rng: Any) -> np.ndarray:
-    """What nodes send: (nodes, B, n) from (nodes, B, n) and (nodes, B) counts."""
+    """Return the (nodes, B, n) messages of the nodes, for (nodes, B) counts of kept elements."""
     size = np.abs(a)
     ranks = np.argsort(np.argsort(-size, axis=2, kind="stable"), axis=2)
     if compressor != "stochastic":
-        kept = np.where(ranks < counts[..., None], a, 0.0)
+        selected = np.where(ranks < counts[..., None], a, 0.0)
         if compressor == "top":
-            return kept
-        return np.sign(kept) * (np.abs(kept).sum(2) / counts)[..., None]
+            return selected
+        return np.sign(selected) * (np.abs(selected).sum(2) / counts)[..., None]
     chance = np.zeros_like(a)
     for place in np.ndindex(counts.shape):
         g = np.sort(size[place])[::-1]
@@ -118,7 +118,7 @@ def train(
         x_NB = x_NB - sent.mean(0).T / problem.smoothness
         for place, run in enumerate(active):
             counts[run].append(chosen[:, place])
-    return [(np.array(gap), np.array(kept)) for gap, kept in zip(gaps, counts, strict=True)]
+    return [(np.array(gap), np.array(selected)) for gap, selected in zip(gaps, counts, strict=True)]
 
 
 def to_target(
@@ -139,19 +139,19 @@ def to_target(
 
 def study(problem: Logistic, name: str) -> dict[str, Any]:
     """One case: the fixed counts and the tuned one, for every cost and target."""
-    compressor, feedback, counts, most, seeds = CASES[name]
+    compressor, feedback, counts, limit, seeds = CASES[name]
     rules = [lambda _, count=count: count for count in counts]
     rules += [tuned(compressor, cost) for cost in COSTS.values()]
-    runs = [train(problem, compressor, feedback, rules, most, seed) for seed in range(seeds)]
-    result: dict[str, Any] = {"counts": list(counts), "most_steps": most, "seeds": seeds}
+    runs = [train(problem, compressor, feedback, rules, limit, seed) for seed in range(seeds)]
+    result: dict[str, Any] = {"counts": list(counts), "most_steps": limit, "seeds": seeds}
     for place, (label, cost) in enumerate(COSTS.items()):
-        chosen = np.concatenate([found[len(counts) + place][1].ravel() for found in runs])
+        chosen = np.concatenate([result[len(counts) + place][1].ravel() for result in runs])
         entry: dict[str, Any] = {"tuned_counts": np.percentile(chosen, [5, 50, 95]).tolist()}
         for target in TARGETS:
             spent = np.median(
                 [
-                    [to_target(r, compressor, cost, target, problem.n) for r in found]
-                    for found in runs
+                    [to_target(r, compressor, cost, target, problem.n) for r in result]
+                    for result in runs
                 ],
                 axis=0,
             )
@@ -188,7 +188,7 @@ def patient(power: float, cost: Any) -> Rule:
 
 
 def tries(folder: Path, problem: Logistic) -> dict[str, Any]:
-    """What was tried where the tuned count missed: `top` with headers of 64 bytes."""
+    """Run the alternatives for the case where the tuned count missed: `top`, 64-byte headers."""
     cost, counts = COSTS["bits + 512"], range(4, 161, 4)
     result: dict[str, Any] = {"counts": list(counts)}
     alone = Logistic(read_w8a(folder, 1))
@@ -248,9 +248,9 @@ def table(record: dict[str, Any]) -> str:
         for label in COSTS:
             cells = []
             for target in targets:
-                found = case[label][target]
-                best = f"best T {found['best_count']}" if found["best_cost"] else "no fixed T"
-                cells.append(f"{found['ratio'] or 'not reached'} ({best})")
+                result = case[label][target]
+                best = f"best T {result['best_count']}" if result["best_cost"] else "no fixed T"
+                cells.append(f"{result['ratio'] or 'not reached'} ({best})")
             rows.append(f"| {name} | {label} | {' | '.join(cells)} |")
     return "\n".join(rows)
 
@@ -263,13 +263,13 @@ def draw(results: Path) -> Figure:
     figure, panels = panels_of(1, len(record["cases"]), (11, 3.4), title, sharey=True)
     for panel, (name, case) in zip(panels, record["cases"].items(), strict=True):
         for label, color in zip(record["costs"], (GREY, BLUE, RED), strict=True):
-            found = case[label][target]
-            pairs = zip(case["counts"], found["cost_of_counts"], strict=True)
+            result = case[label][target]
+            pairs = zip(case["counts"], result["cost_of_counts"], strict=True)
             points = np.array([(count, bits) for count, bits in pairs if bits])
             if len(points):
                 panel.plot(*points.T, color=color, linewidth=1.2, label=f"fixed T, {label}")
-            if found["tuned_cost"]:
-                panel.axhline(found["tuned_cost"], color=color, linewidth=1, linestyle=":")
+            if result["tuned_cost"]:
+                panel.axhline(result["tuned_cost"], color=color, linewidth=1, linestyle=":")
         panel.set(xscale="log", yscale="log")
         panel.set_title(name, fontsize=10)
         panel.set_xlabel("entries kept per node, of 300")

@@ -40,12 +40,12 @@ class Logistic:
 
     def gradients(self, x_NB: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """(nodes, B, n) gradients of each node's mean loss at B points, and the B losses."""
-        found, losses = [], []
+        result, losses = [], []
         for shard, turned in zip(self.shards, self.turned, strict=True):
             power = np.exp(-(shard @ x_NB))
-            found.append((L2 * x_NB - turned @ (power / (1 + power)) / shard.shape[0]).T)
+            result.append((L2 * x_NB - turned @ (power / (1 + power)) / shard.shape[0]).T)
             losses.append(np.log1p(power).mean(0))
-        return np.stack(found), np.mean(losses, 0) + L2 / 2 * (x_NB * x_NB).sum(0)
+        return np.stack(result), np.mean(losses, 0) + L2 / 2 * (x_NB * x_NB).sum(0)
 
 
 def read_w8a(folder: Path, nodes: int) -> list[Any]:

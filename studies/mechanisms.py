@@ -51,9 +51,9 @@ N = 256
 STAGES = [0, 100, 1000]
 """SGD steps before measuring."""
 DRAWS, OTHER_DRAWS = 10, 40
-"""Of the diversity, and of V."""
+"""Numbers of random draws for estimating the diversity and V."""
 VARIANCES = [0.1, 1.0, 10.0]
-"""Of the noise, in units of the mean |g_i|^2."""
+"""Variances of the added noise, in units of the mean |g_i|^2."""
 BITS, CHUNK = [8, 4, 2], 512
 DROPOUTS = [0.1, 0.3, 0.5]
 
@@ -69,7 +69,7 @@ def model(dropout: float) -> nn.Module:
 
 
 def trained(images: Tensor, labels: Tensor, steps: int) -> FlatModel:
-    """After so many steps of SGD on batches of 32, lr 0.05."""
+    """Return the model after `steps` steps of SGD with batch size 32 and lr 0.05."""
     flat = FlatModel(model(0.0))
     random = torch.Generator().manual_seed(1)
     for _ in range(steps):
@@ -81,7 +81,7 @@ def trained(images: Tensor, labels: Tensor, steps: int) -> FlatModel:
 
 
 def gradients(flat: FlatModel, images: Tensor, labels: Tensor, dropout: float, masks: str) -> Draw:
-    """Of all samples at the parameters of `flat`, (n, P); `masks` are "different" or the "same"."""
+    """Return the (n, P) per-sample gradients; dropout `masks` are "different" or the "same"."""
     module = model(dropout)
     parameters = dict(zip(flat.names, flat.views(flat.params_P), strict=True))
 
@@ -89,10 +89,10 @@ def gradients(flat: FlatModel, images: Tensor, labels: Tensor, dropout: float, m
         outputs = functional_call(module, parameters, (image[None],))
         return F.cross_entropy(outputs, label[None])
 
-    each = vmap(grad(loss), in_dims=(None, 0, 0), randomness=masks)
+    values = vmap(grad(loss), in_dims=(None, 0, 0), randomness=masks)
 
     def draw() -> Tensor:
-        parts = each(parameters, images, labels)
+        parts = values(parameters, images, labels)
         return torch.cat([parts[name].flatten(1) for name in flat.names], 1)
 
     return draw
@@ -115,7 +115,7 @@ def langevin(flat: FlatModel, g_NP: Tensor, variance: float) -> Draw:
 
 
 def quantised(g_NP: Tensor, bits: int) -> Draw:
-    """What others read of every sample's gradient, unbiased levels."""
+    """Return a function that draws an unbiased quantization of every sample's gradient."""
     quantiser = Quantiser(g_NP.shape[1], "qsgd", bits, CHUNK, unbiased=True)
     random = np.random.default_rng(0)
     padded = np.zeros((len(g_NP), quantiser.padded), np.float32)
@@ -124,10 +124,10 @@ def quantised(g_NP: Tensor, bits: int) -> Draw:
 
     def draw() -> Tensor:
         read = np.empty_like(padded)
-        for given, taken in zip(padded, read, strict=True):
-            quantiser.write(given, message, random)
+        for sent, received in zip(padded, read, strict=True):
+            quantiser.write(sent, message, random)
             for block in quantiser.blocks():
-                quantiser.read(message, block, taken[quantiser.entries(block)])
+                quantiser.read(message, block, received[quantiser.entries(block)])
         return torch.from_numpy(read[:, : quantiser.n])
 
     return draw
@@ -138,9 +138,9 @@ def independent(draw: Draw, draws: int) -> tuple[float, float, float]:
     first = draw().double()
     total, squares = first.clone(), first.square().sum(1)
     for _ in range(draws - 1):
-        one = draw().double()
-        total += one
-        squares += one.square().sum(1)
+        entry = draw().double()
+        total += entry
+        squares += entry.square().sum(1)
     mean = total / draws
     variance_N = (squares - draws * mean.square().sum(1)) / (draws - 1)
     # A mean of K draws is too long by V / K.
@@ -152,15 +152,15 @@ def independent(draw: Draw, draws: int) -> tuple[float, float, float]:
 def compare(draw: Draw) -> Row:
     """Prediction from some draws, measurement on others."""
     sum_v, sum_sq, norm_sq = independent(draw, OTHER_DRAWS)
-    found = [of_matrix(draw()).b_s for _ in range(DRAWS)]
+    result = [of_matrix(draw()).b_s for _ in range(DRAWS)]
     predicted = N * (sum_sq + sum_v) / (norm_sq + sum_v)
-    measured = statistics.fmean(found)
+    measured = statistics.fmean(result)
     return {
         "v_over_sq": sum_v / sum_sq,
         "b_s_of_means": N * sum_sq / norm_sq,
         "predicted": predicted,
         "measured": measured,
-        "deviation": statistics.stdev(found),
+        "deviation": statistics.stdev(result),
         "ratio": measured / predicted,
     }
 
@@ -212,10 +212,10 @@ def draw(results: Path) -> Figure:
     for panel, stage in zip(panels, record["stages"], strict=True):
         rows = stage["rows"]
         for mechanism, color in colors.items():
-            found = [row for row in rows if row["mechanism"] == mechanism]
+            result = [row for row in rows if row["mechanism"] == mechanism]
             panel.plot(
-                [row["predicted"] for row in found],
-                [row["measured"] for row in found],
+                [row["predicted"] for row in result],
+                [row["measured"] for row in result],
                 "x" if mechanism == "one mask" else "o",
                 color=color,
                 label=mechanism,

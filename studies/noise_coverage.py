@@ -1,4 +1,4 @@
-"""How often intervals for B_S contain it, where it is known: steps with normal gradients.
+"""Coverage of the confidence intervals for B_S, on simulated steps with normal gradients.
 
 Noise has variance s2 / d in each of d directions. B_S stands still, doubles every 100 steps up to
 the end, or grows in proportion to the step; s2 falls as B_S grows, as in a training.
@@ -38,10 +38,10 @@ def draw(rng: Any, b_simple_t: np.ndarray, d: int, groups: int) -> np.ndarray:
     """(steps, 2): sum_j b |g_j|² and |gbar|² of each step."""
     s2_t = b_simple_t[-1] / b_simple_t
     mu2_t = s2_t / b_simple_t
-    one = s2_t / d
-    along = np.sqrt(mu2_t) + np.sqrt(one / BATCH) * rng.standard_normal(STEPS)
-    mean_sq = along**2 + one / BATCH * rng.chisquare(d - 1, STEPS)
-    return np.stack([BATCH * mean_sq + one * rng.chisquare(d * (groups - 1), STEPS), mean_sq], 1)
+    entry = s2_t / d
+    along = np.sqrt(mu2_t) + np.sqrt(entry / BATCH) * rng.standard_normal(STEPS)
+    mean_sq = along**2 + entry / BATCH * rng.chisquare(d - 1, STEPS)
+    return np.stack([BATCH * mean_sq + entry * rng.chisquare(d * (groups - 1), STEPS), mean_sq], 1)
 
 
 def jackknife(top_n: np.ndarray, bottom_n: np.ndarray) -> tuple[float, float]:
@@ -74,15 +74,15 @@ def simulate() -> dict[str, Any]:
             steps = [GroupSums(groups, BATCH, *row) for row in draw(rng, path, d, groups).tolist()]
             for sums in steps:
                 average.add(sums)
-            found = average.estimate()
-            assert found is not None
-            hits["estimate"] += found.low <= 1 + path[-1] <= found.high
-            hits["resolved"] += found.resolved
-            hits["within_2x"] += found.resolved and 0.5 <= found.b_s / (1 + path[-1]) <= 2
+            result = average.estimate()
+            assert result is not None
+            hits["estimate"] += result.low <= 1 + path[-1] <= result.high
+            hits["resolved"] += result.resolved
+            hits["within_2x"] += result.resolved and 0.5 <= result.b_s / (1 + path[-1]) <= 2
             if drift == "none":
                 s2_n, mu2_n = np.array([sums.moments() for sums in steps]).T
-                whole = ratio_of(np.ones(STEPS), s2_n, mu2_n, np.array([0]))
-                hits["fieller"] += bool(whole.low[0] <= path[-1] <= whole.high[0])
+                full = ratio_of(np.ones(STEPS), s2_n, mu2_n, np.array([0]))
+                hits["fieller"] += bool(full.low[0] <= path[-1] <= full.high[0])
                 low, high = jackknife(s2_n, mu2_n)
                 hits["jackknife"] += low <= path[-1] <= high
         shares = {key: int(hit) / TRIALS for key, hit in hits.items()}

@@ -86,7 +86,7 @@ class Network:
         loss = F.cross_entropy(logits, self.labels_N[index], reduction="sum")
         outputs = [out for _, out in self.seen]
         slopes = torch.autograd.grad(loss, outputs)
-        found, norms = [], torch.zeros(len(index))
+        result, norms = [], torch.zeros(len(index))
         for (x, _), slope in zip(self.seen, slopes, strict=True):
             x = x.detach()
             if slope.dim() == 2:
@@ -95,13 +95,13 @@ class Network:
                 weight = by_group.transpose(1, 2) @ x.view(groups, batch, -1)
                 bias = by_group.sum(1)
             else:
-                each = slope.flatten(2) @ F.unfold(x, 3, padding=1).transpose(1, 2)
+                values = slope.flatten(2) @ F.unfold(x, 3, padding=1).transpose(1, 2)
                 bias_each = slope.flatten(2).sum(2)
-                norms += (each * each).sum((1, 2)) + (bias_each * bias_each).sum(1)
-                weight = each.view(groups, batch, -1).sum(1)
+                norms += (values * values).sum((1, 2)) + (bias_each * bias_each).sum(1)
+                weight = values.view(groups, batch, -1).sum(1)
                 bias = bias_each.view(groups, batch, -1).sum(1)
-            found += [weight.flatten(1), bias]
-        return torch.cat(found, 1) / batch, norms.view(groups, batch)
+            result += [weight.flatten(1), bias]
+        return torch.cat(result, 1) / batch, norms.view(groups, batch)
 
 
 def truth(problem: Problem, params_P: Tensor, chunk: int = 500) -> tuple[float, float]:

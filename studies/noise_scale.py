@@ -105,8 +105,8 @@ def train(training: Training, problem: Problem, seed: int) -> dict[str, Any]:
 
 
 def evaluate(training: Training, trial: dict[str, Any]) -> list[dict[str, Any]]:
-    """What the estimates say at each checkpoint, and the truth."""
-    average, ema, found = NoiseAverage(), np.zeros(2), []
+    """Return the estimates and the true value at each checkpoint."""
+    average, ema, result = NoiseAverage(), np.zeros(2), []
     for step, (weighted, mean_sq) in enumerate(trial["sums"], start=1):
         sums = GroupSums(GROUPS, training.batch, weighted, mean_sq)
         average.add(sums)
@@ -118,7 +118,7 @@ def evaluate(training: Training, trial: dict[str, Any]) -> list[dict[str, Any]]:
         epochs = [int(end) for end in trial["divebatch"] if int(end) <= step]
         estimate = average.estimate()
         assert estimate is not None
-        found.append(
+        result.append(
             {
                 "step": step,
                 "truth": 1.0 + s2 / mu2,
@@ -128,17 +128,17 @@ def evaluate(training: Training, trial: dict[str, Any]) -> list[dict[str, Any]]:
                 "divebatch": trial["divebatch"][str(max(epochs))] if epochs else None,
             }
         )
-    return found
+    return result
 
 
 def run(log: Path, root: Path, names: list[str], trials: int) -> None:
-    done = {(one["problem"], one["seed"]) for one in read(log)}
+    done = {(entry["problem"], entry["seed"]) for entry in read(log)}
     for name in names:
-        wanted = [seed for seed in range(trials) if (name, seed) not in done]
-        if not wanted:
+        requested = [seed for seed in range(trials) if (name, seed) not in done]
+        if not requested:
             continue
         problem = TRAININGS[name].load(root)
-        for seed in wanted:
+        for seed in requested:
             line = {"problem": name, "seed": seed} | train(TRAININGS[name], problem, seed)
             with open(log, "a") as out:
                 out.write(json.dumps(line) + "\n")
@@ -151,7 +151,7 @@ def read(log: Path) -> list[dict[str, Any]]:
 def summarise(log: Path) -> dict[str, Any]:
     problems = {}
     for name, training in TRAININGS.items():
-        trials = [evaluate(training, one) for one in read(log) if one["problem"] == name]
+        trials = [evaluate(training, entry) for entry in read(log) if entry["problem"] == name]
         if not trials:
             continue
         by_checkpoint = [checkpoint(rows, training.n) for rows in zip(*trials, strict=True)]
@@ -236,21 +236,21 @@ def draw(results: Path) -> Figure:
         "over_truth": (BLUE, "groups, where resolved"),
         "divebatch_over_truth": (RED, "DiveBatch"),
     }
-    for panel, (name, found) in zip(panels, problems.items(), strict=True):
+    for panel, (name, result) in zip(panels, problems.items(), strict=True):
         panel.axhspan(0.5, 2.0, color=GREY, alpha=0.35, linewidth=0)
         for aside, (key, (color, label)) in zip((-0.08, 0.08), kinds.items(), strict=True):
-            for place, point in enumerate(found["checkpoints"]):
+            for place, point in enumerate(result["checkpoints"]):
                 if spread := point.get(key):
                     panel.plot([place + aside] * 2, [spread["min"], spread["max"]], color=color)
                     dot = (place + aside, spread["median"])
                     panel.plot(*dot, "o", color=color, markersize=4, label=label)
                     label = "_"
-        ticks = [f"{p['step']}\n{p['resolved']:.0%}" for p in found["checkpoints"]]
+        ticks = [f"{p['step']}\n{p['resolved']:.0%}" for p in result["checkpoints"]]
         panel.set_xticks(range(len(ticks)), ticks)
         panel.set_xlim(-0.5, len(ticks) - 0.5)
         panel.set_yscale("log")
         panel.set_xlabel("step; trials resolved")
-        panel.set_title(f"{name}, B = {found['batch']}", fontsize=10)
+        panel.set_title(f"{name}, B = {result['batch']}", fontsize=10)
     panels[0].legend(fontsize=7, frameon=False, loc="upper left")
     return figure
 

@@ -3,10 +3,10 @@
     python -m studies.non_iid --log LOG [--parts NAME ...] [--seeds 0 1 2 3 4]
     python -m studies.non_iid_report --log LOG [--out studies/results/non_iid.json]
 
-Fashion-MNIST (below $HPCTRAIN_DATA), an MLP of 784-64-10, SGD with momentum 0.9 and a constant step
-size, 64 samples per replica and step; a replica is one rank. The samples are dealt out once: at
-random, sorted by label, or as mixtures by Dirichlet(0.1). The seed decides the mixtures, the first
-parameters and the order of samples; systems are compared seed by seed.
+Fashion-MNIST (below $HPCTRAIN_DATA), an MLP of 784-64-10, SGD with momentum 0.9 and a constant
+learning rate, 64 samples per replica and step; a replica is one rank. The samples are dealt out
+once: at random, sorted by label, or as mixtures by Dirichlet(0.1). The seed decides the mixtures,
+the first parameters and the order of samples; systems are compared seed by seed.
 
 A training takes 256 steps on the first 10,000 samples, so that ranks with few samples pass over
 them as often as the others; `one pass` is one over all 60,000, in which a rank that has used up its
@@ -51,13 +51,16 @@ PULLS, PERIODS = [0.1, 0.5, 1.0], [4, 16, 64]
 
 
 def alone(**rule: Any) -> Tree:
-    """Replicas of one rank, reconciled by one rule every EVERY steps unless it says otherwise."""
+    """Return a config of single-rank replicas with one rule, by default every EVERY steps."""
     return {"exchange": {"kind": "none"}, "sync": [{"every": EVERY} | rule]}
 
 
 def leader(score: str, pull: float, every: int = EVERY) -> Tree:
-    """Leader SGD. With either score the probe's samples are kept aside: a rule that never meets
-    sees to that, so that both train on the same samples and the same mixtures."""
+    """Return a Leader SGD configuration.
+
+    With either score the probe samples are held out, by a rule that is never due, so that both
+    train on the same samples and mixtures.
+    """
     aside = {"kind": "leader", "score": "probe", "every": STEPS + 1}
     elects = {"kind": "leader", "score": score, "pull": pull, "every": every}
     return {"exchange": {"kind": "none"}, "sync": [aside, elects]}
@@ -76,7 +79,7 @@ SYSTEMS: dict[str, Tree] = {
     "SlowMo": alone(kind="average", outer={"kind": "slowmo"}),
     "synchronous SGD": {},
 }
-"""Beside each other at every step size."""
+"""The systems that are compared at every learning rate."""
 LEADERS = {
     f"{score}, pull {pull}, every {every}": leader(score, pull, every)
     for score in ("probe", "train_loss")
@@ -151,9 +154,9 @@ PARTS: dict[str, list[Case]] = {
 
 
 def train(case: Case) -> Tree:
-    """One training; what its record says. Diverged trainings have no accuracy."""
+    """Run one training and return its results; a diverged one has no accuracy."""
     loaded, began = from_mapping(case.tree()), time.process_time()
-    found: Tree = asdict(case) | {"configuration": case.tree()}
+    result: Tree = asdict(case) | {"configuration": case.tree()}
     with tempfile.TemporaryDirectory() as name:
         options = Options(out=Path(name) / "run")
         try:
@@ -161,22 +164,22 @@ def train(case: Case) -> Tree:
         except RankError as error:
             if not isinstance(error.__cause__, NonFinite):
                 raise
-            return found | {"diverged": str(error.__cause__)}
+            return result | {"diverged": str(error.__cause__)}
         lines = list(read(Path(name) / "run" / "metrics.jsonl"))
     evaluations = [line for line in lines if line["kind"] == "eval"]
     last = evaluations[-1]
     ends = [f"replica_accuracy_{which}" for which in ("min", "mean", "max")]
-    found |= {name: last[name] for name in [*ends, "leader_accuracy"] if last[name] is not None}
-    found["curve"] = [line["accuracy"] for line in evaluations]
+    result |= {name: last[name] for name in [*ends, "leader_accuracy"] if last[name] is not None}
+    result["curve"] = [line["accuracy"] for line in evaluations]
     every = case.tree().get("sync", [{"every": 1}])[-1]["every"]
-    meetings = [
+    rounds = [
         {name.split(".")[1]: value for name, value in line["sync"].items()}
         for line in lines
         if line["kind"] == "step" and line["sync"] and line["step"] % every == 0
     ]
-    for name in meetings[0] if meetings else []:
-        found[name] = [float(f"{meeting[name]:.5g}") for meeting in meetings]
-    return found | {"cpu_s": round(time.process_time() - began, 2)}
+    for name in rounds[0] if rounds else []:
+        result[name] = [float(f"{sync_round[name]:.5g}") for sync_round in rounds]
+    return result | {"cpu_s": round(time.process_time() - began, 2)}
 
 
 def case_of(line: Tree) -> Case:
@@ -196,7 +199,7 @@ class Log:
         return [json.loads(line) for line in text.splitlines()]
 
     def done(self) -> set[Case]:
-        """What need not be run again."""
+        """Return the cases that the log already has."""
         return set(map(case_of, self.lines()))
 
     def append(self, line: Tree) -> None:

@@ -1,4 +1,4 @@
-"""What the trainings of `studies.non_iid` say: means over seeds, differences, intervals.
+"""Summarize the trainings of `studies.non_iid`: means over seeds, differences and intervals.
 
     python -m studies.non_iid_report --log LOG [--out studies/results/non_iid.json]
 
@@ -77,13 +77,13 @@ class Runs:
 
     def by_seed(self, case: Case) -> dict[int, Line]:
         """Seed -> what was found; without diverged trainings."""
-        found = {c.seed: line for c, line in self._lines.items() if replace(c, seed=0) == case}
-        return {seed: line for seed, line in sorted(found.items()) if "curve" in line}
+        result = {c.seed: line for c, line in self._lines.items() if replace(c, seed=0) == case}
+        return {seed: line for seed, line in sorted(result.items()) if "curve" in line}
 
     def mean(self, case: Case, measure: Measure = averaged) -> Summary:
-        """Of one case over its seeds."""
-        found = self.by_seed(case)
-        return interval({seed: measure(line) for seed, line in found.items()})
+        """Return one case's mean and confidence interval over its seeds."""
+        result = self.by_seed(case)
+        return interval({seed: measure(line) for seed, line in result.items()})
 
     def less(self, case: Case, other: Case, measure: Measure = averaged) -> Summary:
         """`case` less `other`, seed by seed."""
@@ -93,21 +93,21 @@ class Runs:
 
 def interval(by_seed: dict[int, float]) -> Summary:
     """Mean and half the width of its 95 % interval, in percent of the held-out set."""
-    each = [100.0 * value for value in by_seed.values()]
+    values = [100.0 * value for value in by_seed.values()]
     half = None
-    if len(each) > 1:
-        quantile = stats.t.ppf(0.975, len(each) - 1)
-        half = round(quantile * statistics.stdev(each) / math.sqrt(len(each)), 2)
+    if len(values) > 1:
+        quantile = stats.t.ppf(0.975, len(values) - 1)
+        half = round(quantile * statistics.stdev(values) / math.sqrt(len(values)), 2)
     return {
-        "mean": round(statistics.fmean(each), 2) if each else None,
+        "mean": round(statistics.fmean(values), 2) if values else None,
         "half_95": half,
-        "each": [round(value, 2) for value in each],
+        "each": [round(value, 2) for value in values],
         "seeds": list(by_seed),
     }
 
 
 def of_leaders(runs: Runs, case: Case) -> Summary:
-    """How even the elections of a case were, and whom they chose most."""
+    """Return how evenly a case's elections were spread, and which replica won most."""
     shares, shards = [], []
     for seed, line in runs.by_seed(case).items():
         leader, times = Counter(map(int, line["leader"])).most_common(1)[0]
@@ -128,8 +128,8 @@ def shard_of(case: Case, rank: int) -> tuple[int, float]:
     labels = train.labels()
     assert labels is not None
     shards = shards_of(run.data, train, case.replicas, case.seed)
-    own = labels if shards is None else labels[shards[rank]]
-    return len(own), float(np.bincount(own).max() / len(own))
+    shard = labels if shards is None else labels[shards[rank]]
+    return len(shard), float(np.bincount(shard).max() / len(shard))
 
 
 @cache
@@ -142,7 +142,7 @@ def load(length: str) -> DataSets:
 
 def elections(runs: Runs) -> Summary:
     """Both scores, by partition and number of replicas."""
-    found: Summary = {}
+    result: Summary = {}
     for replicas in (8, 4):
         for partition in PARTITIONS:
             cases = [Case(system, partition, replicas) for system in SCORES]
@@ -156,12 +156,12 @@ def elections(runs: Runs) -> Summary:
                 ends = {f"end, {name}": runs.mean(case, m) for name, m in ENDS.items()}
                 entry[score] = {"accuracy": runs.mean(case)} | ends
                 entry[score]["leaders"] = of_leaders(runs, case)
-            found[f"{replicas} replicas, {partition}"] = entry
-    return found
+            result[f"{replicas} replicas, {partition}"] = entry
+    return result
 
 
 def beside(runs: Runs, case: Case, other: Case) -> Summary:
-    """One case and what it has more than another, and than averaging as often as it."""
+    """Return a case's result and its gain over another case and over equally frequent averaging."""
     period = case.system.partition(", every ")[2]
     same = replace(other, system=f"averaging, every {period}") if period else other
     return {
@@ -172,17 +172,17 @@ def beside(runs: Runs, case: Case, other: Case) -> Summary:
 
 
 def systems(runs: Runs) -> Summary:
-    """Every system at every step size, beside averaging at the same one and at its best."""
+    """Compare every system at every learning rate with averaging at the same and at its best."""
     best = {}
     for system in SYSTEMS:
         means = {lr: runs.mean(Case(system, lr=lr))["mean"] for lr in LRS}
         best[system] = max(LRS, key=lambda lr: means[lr] or 0.0)
-    found: Summary = {}
+    result: Summary = {}
     for system, lr_best in best.items():
         at = {f"lr {lr}": beside(runs, Case(system, lr=lr), Case("averaging", lr=lr)) for lr in LRS}
         both = (Case(system, lr=lr_best), Case("averaging", lr=best["averaging"]))
-        found[system] = at | {"best lr": lr_best, "at the best of each": runs.less(*both)}
-    return found
+        result[system] = at | {"best lr": lr_best, "at the best of each": runs.less(*both)}
+    return result
 
 
 def summarise(lines: Sequence[Line]) -> Summary:
@@ -213,13 +213,13 @@ def summarise(lines: Sequence[Line]) -> Summary:
     }
 
 
-def text(found: Summary) -> str:
-    """Mean and interval for people."""
-    if not found["seeds"]:
+def text(result: Summary) -> str:
+    """Format a mean with its confidence interval."""
+    if not result["seeds"]:
         return ""
-    if len(found["seeds"]) < 3:  # an interval would say nothing
-        return f"{found['mean']:.1f} (seeds: {len(found['seeds'])})"
-    return f"{found['mean']:.1f} ± {found['half_95']:.1f}"
+    if len(result["seeds"]) < 3:  # an interval would say nothing
+        return f"{result['mean']:.1f} (seeds: {len(result['seeds'])})"
+    return f"{result['mean']:.1f} ± {result['half_95']:.1f}"
 
 
 def table(record: Summary) -> str:
@@ -230,7 +230,7 @@ def table(record: Summary) -> str:
     rows += ["|---|---|---|---|---|---|---|"]
     for name, entry in record["elections"].items():
         for score in ("probe", "train_loss", "probe less train_loss"):
-            cells = [text(found) for key, found in entry[score].items() if key != "leaders"][:4]
+            cells = [text(result) for key, result in entry[score].items() if key != "leaders"][:4]
             leads = entry[score].get("leaders", {})
             share = f"{leads['share_of_the_most_frequent']:.0%}" if leads else ""
             rows.append(f"| {name} | {score} | {' | '.join(cells)} | {share} |")
@@ -265,9 +265,9 @@ def draw(results: Path) -> Figure:
     figure, (data, rules, knobs) = panels_of(1, 3, (12, 3.8), title)
     partitions = [p for p in ("iid", "dirichlet") if f"8 replicas, {p}" in record["elections"]]
     for score, color, aside in (("probe", BLUE, -0.08), ("train_loss", RED, 0.08)):
-        found = [record["elections"][f"8 replicas, {p}"][score]["accuracy"] for p in partitions]
-        places = [place + aside for place in range(len(found))]
-        means_of(data, places, found, color=color, linestyle="none", label=score)
+        result = [record["elections"][f"8 replicas, {p}"][score]["accuracy"] for p in partitions]
+        places = [place + aside for place in range(len(result))]
+        means_of(data, places, result, color=color, linestyle="none", label=score)
     data.set_xticks(range(len(partitions)), partitions)
     data.set_xlim(-0.5, len(partitions) - 0.5)
     data.set_title("Leader SGD, pull 0.5, every 16", fontsize=10)
@@ -275,18 +275,18 @@ def draw(results: Path) -> Figure:
     shown = [name for name in beside if len(beside[name]["accuracy"]["seeds"]) > 2]
     shown = [name for name in shown if not name.startswith("averaging")][::-1]
     for place, name in enumerate(shown):
-        more = beside[name]["less averaging as often"]
+        extra = beside[name]["less averaging as often"]
         color = BLUE if name.startswith("FedAWARE") else BLACK
-        rules.errorbar(more["mean"], place, xerr=more["half_95"], fmt="o", color=color)
-        rules.plot(more["each"], [place] * len(more["each"]), ".", color=GREY, markersize=4)
+        rules.errorbar(extra["mean"], place, xerr=extra["half_95"], fmt="o", color=color)
+        rules.plot(extra["each"], [place] * len(extra["each"]), ".", color=GREY, markersize=4)
     rules.set_yticks(range(len(shown)), shown, fontsize=8)
     rules.axvline(0, color=RED, linewidth=1)
     rules.set_title("points more than averaging as often, 95 %", fontsize=10)
     periods = [4, 16, 64]
     lines = {f"probe, pull {pull}": (BLUE, s) for pull, s in ((0.1, ":"), (0.5, "--"), (1.0, "-"))}
     for name, (color, style) in (lines | {"train_loss, pull 0.5": (RED, "--")}).items():
-        found = [record["knobs"][f"{name}, every {every}"] for every in periods]
-        means_of(knobs, periods, found, color=color, linestyle=style, label=name)
+        result = [record["knobs"][f"{name}, every {every}"] for every in periods]
+        means_of(knobs, periods, result, color=color, linestyle=style, label=name)
     knobs.set_xscale("log", base=2)
     knobs.set_xticks(periods, [str(every) for every in periods])
     knobs.set_xlabel("steps between elections")
@@ -297,13 +297,13 @@ def draw(results: Path) -> Figure:
 
 
 def means_of(
-    panel: Axes, places: Sequence[float], found: Sequence[dict[str, Any]], **how: Any
+    panel: Axes, places: Sequence[float], result: Sequence[dict[str, Any]], **how: Any
 ) -> None:
     """Means over the seeds that all have, and every seed as a dot."""
-    fewest = min(len(f["each"]) for f in found)
-    each = [f["each"][:fewest] for f in found]
-    panel.plot(places, [statistics.fmean(e) for e in each], marker="o", linewidth=1.2, **how)
-    for place, values in zip(places, each, strict=True):
+    fewest = min(len(f["each"]) for f in result)
+    by_seed = [f["each"][:fewest] for f in result]
+    panel.plot(places, [statistics.fmean(e) for e in by_seed], marker="o", linewidth=1.2, **how)
+    for place, values in zip(places, by_seed, strict=True):
         panel.plot([place] * len(values), values, ".", color=how["color"], alpha=0.4)
 
 

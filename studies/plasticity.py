@@ -1,7 +1,7 @@
 """Loss of plasticity under successive label permutations, with and without regularisers.
 
     python -m studies.plasticity --data DIR --log LOG --out studies/results/plasticity.json
-    python -m studies.plasticity --data DIR --log LOG --permute names --optimisers sgd \
+    python -m studies.plasticity --data DIR --log LOG --permute names --optimisers sgd
         --methods none l2 spectral --out studies/results/plasticity_names.json
 
 One network learns the same MNIST images eleven times in a row; before every time but the first the
@@ -14,9 +14,10 @@ Measured per task, in % of the training images: accuracy of each batch before it
 averaged over the task ("during"), and accuracy on all images at its end ("end"). At the first batch
 of a task, of 128 images: grad_erank and B_S; and the largest singular value of all matrices.
 
-Step size and strength of every method are chosen on one seed (TUNING_SEED), from grids of equally
-many values, by "during" averaged over the last three tasks; then other seeds are measured, those
-few strengths and step sizes alone. Finished trainings stand in the log and are not repeated.
+Learning rate and strength of every method are chosen on one seed (TUNING_SEED), from grids of
+equally many values, by "during" averaged over the last three tasks; then other seeds are measured,
+those few strengths and learning rates alone. Finished trainings stand in the log and are not
+repeated.
 """
 
 from __future__ import annotations
@@ -74,11 +75,11 @@ Run = dict[str, Any]
 
 @dataclass(frozen=True)
 class Kind:
-    """How labels are permuted."""
+    """A way of permuting the labels between tasks."""
 
     images: int
     epochs: int
-    """Of a task."""
+    """Number of epochs per task."""
     permute: Callable[[Tensor, torch.Generator], Tensor]
     """(N,) labels -> those of another task."""
 
@@ -151,15 +152,15 @@ def learn(choice: Choice, seed: int, images: Tensor, labels: Tensor) -> Run:
     flat = FlatModel(Mlp(widths=WIDTHS).build(Spec("classification", (784,), "float32", 10)))
     penalised = Penalised(choice, flat)
     random = torch.Generator().manual_seed(seed)
-    found: dict[str, list[float]] = {}
+    result: dict[str, list[float]] = {}
     kind, step = KINDS[choice.kind], 0
     for task in range(TASKS):
         targets = kind.permute(labels, random) if task else labels
         if not flat.params_P.isfinite().all():  # diverged in a task before
-            for values in found.values():
+            for values in result.values():
                 values.append(0.0)
             continue
-        told = probe(flat, images[:PROBE], targets[:PROBE])
+        metrics = probe(flat, images[:PROBE], targets[:PROBE])
         correct = torch.zeros((), dtype=torch.int64)
         for _ in range(kind.epochs):
             for chosen in torch.randperm(len(images), generator=random).split(BATCH):
@@ -171,11 +172,11 @@ def learn(choice: Choice, seed: int, images: Tensor, labels: Tensor) -> Run:
                 step += 1
         with torch.no_grad():
             right = flat.module(images).argmax(1) == targets
-        told["during"] = 100.0 * float(correct) / (kind.epochs * len(images))
-        told["end"] = 100.0 * float(right.double().mean())
-        for name, value in told.items():
-            found.setdefault(name, []).append(round(float(value), 4))
-    return found
+        metrics["during"] = 100.0 * float(correct) / (kind.epochs * len(images))
+        metrics["end"] = 100.0 * float(right.double().mean())
+        for name, value in metrics.items():
+            result.setdefault(name, []).append(round(float(value), 4))
+    return result
 
 
 def last(run: Run, measure: str = "during") -> float:
@@ -219,7 +220,7 @@ def measure(trainings: Trainings, kind: str, optimiser: str, methods: list[str])
         best = choices[int(np.argmax(scores))]
         runs = [trainings.of(best, seed) for seed in SEEDS]
         results[method] = {"lr": best.lr, "strength": best.strength, "runs": runs}
-    # What the others have at the step size that is best for `none`.
+    # The other methods at the learning rate that is best for `none`.
     lr = results["none"]["lr"]
     at_lr = {}
     for method in methods:
@@ -232,26 +233,26 @@ def measure(trainings: Trainings, kind: str, optimiser: str, methods: list[str])
 def gains(results: Run) -> Run:
     """Points more than `none`, seed by seed: mean and half a 95 % interval (Student)."""
     student = {2: 12.706, 3: 4.303, 4: 3.182, 5: 2.776}
-    found: Run = {}
+    result: Run = {}
     for method in results:
         if method == "none":
             continue
         for name in ("during", "end"):
             for span in (1, LAST):
-                each = [
+                values = [
                     statistics.fmean(ours[name][-span:]) - statistics.fmean(plain[name][-span:])
                     for ours, plain in zip(
                         results[method]["runs"], results["none"]["runs"], strict=True
                     )
                 ]
-                half = student[len(each)] * statistics.stdev(each) / len(each) ** 0.5
+                half = student[len(values)] * statistics.stdev(values) / len(values) ** 0.5
                 key = f"{name}, last {span} task{'s' if span > 1 else ''}"
-                found.setdefault(method, {})[key] = {
-                    "mean": round(statistics.fmean(each), 3),
+                result.setdefault(method, {})[key] = {
+                    "mean": round(statistics.fmean(values), 3),
                     "half_95": round(half, 3),
-                    "each": [round(value, 3) for value in each],
+                    "each": [round(value, 3) for value in values],
                 }
-    return {"more_than_none": found}
+    return {"more_than_none": result}
 
 
 def draw(results: Path) -> Figure:
@@ -263,17 +264,17 @@ def draw(results: Path) -> Figure:
     titles = ("labels permuted over the images", "names of the digits permuted")
     for panel, record, text in zip(panels, records, titles, strict=False):
         for method, chosen in record["optimisers"]["sgd"]["methods"].items():
-            each = np.array([run["during"] for run in chosen["runs"]])
-            tasks = np.arange(each.shape[1])
-            panel.plot(tasks, each.T, color=colors[method], linewidth=0.4, alpha=0.6)
+            values = np.array([run["during"] for run in chosen["runs"]])
+            tasks = np.arange(values.shape[1])
+            panel.plot(tasks, values.T, color=colors[method], linewidth=0.4, alpha=0.6)
             label = f"{method}, lr {chosen['lr']:g}"
             label += f", {chosen['strength']:g}" if chosen["strength"] else ""
-            panel.plot(tasks, each.mean(0), color=colors[method], linewidth=1.6, label=label)
+            panel.plot(tasks, values.mean(0), color=colors[method], linewidth=1.6, label=label)
         panel.set_title(text, fontsize=10)
         panel.legend(fontsize=7, frameon=False, loc="lower left")
     for method, chosen in records[0]["optimisers"]["sgd"]["methods"].items():
-        each = np.array([run["grad_erank"] for run in chosen["runs"]])
-        panels[-1].plot(np.arange(each.shape[1]), each.mean(0), color=colors[method])
+        values = np.array([run["grad_erank"] for run in chosen["runs"]])
+        panels[-1].plot(np.arange(values.shape[1]), values.mean(0), color=colors[method])
     panels[-1].set_title("grad_erank before a task's first step, as left", fontsize=10)
     for panel in panels:
         panel.set_xlabel("permutations so far")
@@ -309,8 +310,8 @@ def main() -> None:
     }  # fmt: skip
     if args.out:
         args.out.write_text(json.dumps(record, indent=1) + "\n")
-    for name, found in record["optimisers"].items():
-        print(name, json.dumps(found["more_than_none"], indent=1))
+    for name, result in record["optimisers"].items():
+        print(name, json.dumps(result["more_than_none"], indent=1))
 
 
 if __name__ == "__main__":

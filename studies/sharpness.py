@@ -1,4 +1,4 @@
-"""How the training loss L looks around the average w of all replicas.
+"""Sharpness of the training loss L around the average w of all replicas.
 
     top_eigenvalue     of the Hessian of L at w, by power iteration on Hessian-vector products
     rise_isotropic     mean over e of L(w + e) - L(w), e ~ N(0, (r |w|)^2 / P I), r = 0.1
@@ -37,7 +37,7 @@ def examine(loss: Loss, params_RP: Tensor, seed: int) -> dict[str, float]:
     apart_RP = params_RP - mean_P
     random = torch.Generator().manual_seed(seed)
     length = float(mean_P.norm())
-    found = {
+    result = {
         "training_loss": float(loss(mean_P).detach()),
         "norm": length,
         "top_eigenvalue": top_eigenvalue(loss, mean_P, random),
@@ -47,12 +47,12 @@ def examine(loss: Loss, params_RP: Tensor, seed: int) -> dict[str, float]:
     }
     if len(params_RP) > 1:
         distance = float(apart_RP.norm()) / math.sqrt(len(params_RP))
-        found["distance"] = distance
-        found["rise_own"] = rise(loss, mean_P, lambda: gaussian(apart_RP, random))
-        found["rise_own_isotropic"] = rise(
+        result["distance"] = distance
+        result["rise_own"] = rise(loss, mean_P, lambda: gaussian(apart_RP, random))
+        result["rise_own_isotropic"] = rise(
             loss, mean_P, lambda: isotropic(mean_P, distance, random)
         )
-    return found
+    return result
 
 
 @torch.no_grad()

@@ -9,8 +9,8 @@
     leader       Teng et al. 2019, arXiv 1905.10395: Leader SGD beside EASGD
 
 An MLP of 784-64-10, or a linear model where that is said, trained by SGD without momentum. All
-systems of a study have the same seeds, the same number of samples, and one step size that was not
-tuned for any of them. Ranks are threads of one process, each on a node of its own. Accuracy and
+systems of a study have the same seeds, the same number of samples, and one learning rate that was
+not tuned for any of them. Ranks are threads of one process, each on a node of its own. Accuracy and
 loss are those on the held-out set, of the replicas' average where there are several. Two trainings
 run at a time; all of it takes 13 minutes on two cores.
 """
@@ -43,14 +43,14 @@ Tree = dict[str, Any]
 LINEAR: Tree = {"model": {"kind": "logistic"}}
 
 
-def topk(density: float, **more: Any) -> Tree:
-    return {"exchange": {"kind": "topk", "density": density, "dense_below": 0} | more}
+def topk(density: float, **extra: Any) -> Tree:
+    return {"exchange": {"kind": "topk", "density": density, "dense_below": 0} | extra}
 
 
-def apart(every: int, kind: str, partition: str = "iid", **more: Any) -> Tree:
-    """Replicas that meet every so many steps."""
+def apart(every: int, kind: str, partition: str = "iid", **extra: Any) -> Tree:
+    """Return the configuration of replicas that synchronize every `every` steps."""
     data = {"partition": partition} | ({"alpha": 0.1} if partition == "dirichlet" else {})
-    rule = {"kind": kind, "every": every} | more
+    rule = {"kind": kind, "every": every} | extra
     return {"exchange": {"kind": "none"}, "sync": [rule], "data": data}
 
 
@@ -99,9 +99,9 @@ STUDIES: dict[str, tuple[int, Tree, dict[str, Tree]]] = {
         {"lr": {"base": 0.1}, "batch": {"batch_global": 128}, "train": {"steps": 480}},
         {"synchronous": {}}
         | {
-            f"{name}, every {every}": apart(every, kind, **more)
+            f"{name}, every {every}": apart(every, kind, **extra)
             for every in (4, 64)
-            for name, kind, more in (
+            for name, kind, extra in (
                 ("Leader SGD", "leader", {"pull": 0.1}),
                 ("Leader SGD, pull 0.5", "leader", {"pull": 0.5}),
                 ("EASGD", "elastic", {}),
@@ -118,16 +118,16 @@ EVALUATED = {"sparsified": 40, "divebatch": 100, "local": 32, "leader": 40}
 
 
 def configuration(study: str, system: str, seed: int) -> Loaded:
-    """Of one training."""
+    """Return the configuration of one training."""
     _, shared, systems = STUDIES[study]
-    own = systems[system]
-    tree = {"model": {"kind": "mlp", "widths": [64]}} | shared | own
+    overrides = systems[system]
+    tree = {"model": {"kind": "mlp", "widths": [64]}} | shared | overrides
     data = {"kind": "idx", "folder": "fashion-mnist", "prefetch": 0}
     return from_mapping(
         tree
         | {
             "seed": seed,
-            "data": data | own.get("data", {}),
+            "data": data | overrides.get("data", {}),
             "train": tree["train"] | {"threads": 1, "device": "cpu"},
             "evaluate": {"every_epochs": 0.0, "every_steps": EVALUATED[study]},
             "record": {"every_steps": 50, "progress": "none"},
@@ -137,7 +137,7 @@ def configuration(study: str, system: str, seed: int) -> Loaded:
 
 
 def train(study: str, system: str, seed: int) -> Tree:
-    """One training; what its record says."""
+    """Run one training and return its results."""
     ranks, loaded = STUDIES[study][0], configuration(study, system, seed)
     with tempfile.TemporaryDirectory() as name:
         options = Options(out=Path(name) / "run")
@@ -165,17 +165,19 @@ def table(runs: list[Tree]) -> list[Tree]:
     """A row for each system: means over seeds, with half their range."""
     rows = []
     for system in dict.fromkeys(run["system"] for run in runs):
-        here = [run for run in runs if run["system"] == system]
-        ends = [100 * run["curve"][-1][2] for run in here]
-        losses = [run["curve"][-1][1] for run in here]
+        rows_of_system = [run for run in runs if run["system"] == system]
+        ends = [100 * run["curve"][-1][2] for run in rows_of_system]
+        losses = [run["curve"][-1][1] for run in rows_of_system]
         rows.append(
             {
                 "system": system,
                 "accuracy": round(statistics.mean(ends), 1),
                 "spread": round((max(ends) - min(ends)) / 2, 1),
                 "loss": round(statistics.mean(losses), 3),
-                "steps": round(statistics.mean(run["steps"] for run in here)),
-                "kilobytes": round(statistics.mean(run["bytes"] for run in here) / 1e3, 1),
+                "steps": round(statistics.mean(run["steps"] for run in rows_of_system)),
+                "kilobytes": round(
+                    statistics.mean(run["bytes"] for run in rows_of_system) / 1e3, 1
+                ),
             }
         )
     return rows
@@ -223,20 +225,20 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()
-    wanted = args.studies or list(STUDIES)
+    requested = args.studies or list(STUDIES)
     cases = [
-        (s, system, seed) for s in wanted for system, seed in product(STUDIES[s][2], args.seeds)
+        (s, system, seed) for s in requested for system, seed in product(STUDIES[s][2], args.seeds)
     ]
     for case in cases:  # a slip in the last one must not cost the time of the others
         configuration(*case)
     with ProcessPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         runs = list(pool.map(train, *zip(*cases, strict=True)))
-    for study in wanted:
+    for study in requested:
         for row in table([run for run in runs if run["study"] == study]):
             print(study, json.dumps(row), flush=True)
     if args.out:
         old = read_record(args.out)["runs"] if args.out.exists() else []
-        runs = [run for run in old if run["study"] not in wanted] + runs
+        runs = [run for run in old if run["study"] not in requested] + runs
         args.out.write_text(json.dumps({"machine": describe_machine(), "runs": runs}) + "\n")
 
 

@@ -7,7 +7,7 @@ should bear larger batches than deep ones. Networks without biases of about 8,00
 to 10 hidden layers, linear or ReLU, learn 1,024 of the digits (8 x 8 pixels, 10 classes), by SGD
 on batches drawn with replacement.
 
-    steps(B)    until the loss of the whole set is TARGET, at the best step size of a grid in
+    steps(B)    until the loss of the whole set is TARGET, at the best learning rate of a grid in
                 factors of 2, for this B and seed
     critical B  the B of the least-squares fit (of logarithms) steps(B) = c (1/B + 1/critical)
     B50         where B * steps(B), the samples, are twice those at the smallest batch
@@ -54,7 +54,7 @@ CHECKS = 1.02
 """The loss is looked at whenever the steps have grown by this factor."""
 MOST_SAMPLES = 3_000_000
 POINTS = 9
-"""Where B_S is measured, from the start to the target."""
+"""Number of points at which B_S is measured, from the start to the target."""
 
 Layers = list[Tensor]
 """(R, inputs, outputs) each: R networks at once."""
@@ -102,14 +102,14 @@ class Shape:
 
 
 def digits() -> tuple[Tensor, Tensor]:
-    found = load_digits()
-    order = np.random.default_rng(0).permutation(len(found.data))[:N]
-    pixels = torch.from_numpy((found.data[order] / 16.0).astype(np.float32))
-    return (pixels - pixels.mean()) / pixels.std(), torch.from_numpy(found.target[order])
+    result = load_digits()
+    order = np.random.default_rng(0).permutation(len(result.data))[:N]
+    pixels = torch.from_numpy((result.data[order] / 16.0).astype(np.float32))
+    return (pixels - pixels.mean()) / pixels.std(), torch.from_numpy(result.target[order])
 
 
 class Race:
-    """A network per step size and seed, all at the same step, on the same batches by seed."""
+    """One network per learning rate and seed, trained in lockstep on each seed's batches."""
 
     def __init__(self, shape: Shape, batch: int, data: tuple[Tensor, Tensor]) -> None:
         self.shape, self.batch, self.data = shape, batch, data
@@ -133,18 +133,18 @@ class Race:
 
     @torch.no_grad()
     def losses(self) -> list[list[float]]:
-        """By seed and step size; inf where it diverged."""
+        """Return the losses by seed and learning rate; inf if diverged."""
         outputs = self.shape.outputs(self.layers, self.data[0].expand(len(self.lr_R), -1, -1))
         targets = self.data[1].expand(len(self.lr_R), -1)
-        each = F.cross_entropy(outputs.mT, targets, reduction="none").mean(1)
-        each = torch.where(torch.isfinite(each), each, math.inf)
-        found: list[list[float]] = each.view(len(SEEDS), len(LRS)).tolist()
-        return found
+        values = F.cross_entropy(outputs.mT, targets, reduction="none").mean(1)
+        values = torch.where(torch.isfinite(values), values, math.inf)
+        result: list[list[float]] = values.view(len(SEEDS), len(LRS)).tolist()
+        return result
 
 
 def steps_to_target(race: Race) -> list[tuple[float, float]]:
-    """By seed: steps of the first network to arrive, and its step size; inf if none does."""
-    found: list[tuple[float, float]] = [(math.inf, math.nan)] * len(SEEDS)
+    """Return each seed's fewest steps to the target and that learning rate; inf if none arrives."""
+    result: list[tuple[float, float]] = [(math.inf, math.nan)] * len(SEEDS)
     before, last, check = race.losses(), 0, 1.0
     for step in range(1, MOST_SAMPLES // race.batch + 1):
         race.step()
@@ -156,11 +156,11 @@ def steps_to_target(race: Race) -> list[tuple[float, float]]:
                 if loss <= TARGET < old:
                     part = math.log(old / TARGET) / math.log(old / loss)
                     arrival = last + part * (step - last)
-                    found[seed] = min(found[seed], (arrival, lr))
+                    result[seed] = min(result[seed], (arrival, lr))
         before, last, check = now, step, max(step + 1, CHECKS * step)
-        if all(math.isfinite(arrival) for arrival, _ in found):
+        if all(math.isfinite(arrival) for arrival, _ in result):
             break
-    return found
+    return result
 
 
 def per_sample(shape: Shape, layers: Layers, data: tuple[Tensor, Tensor]) -> Tensor:
@@ -179,15 +179,15 @@ def on_the_way(
     """B_S at POINTS equally spaced steps of the run at BASE that arrived first."""
     race = Race(shape, BASE, data)
     place = seed * len(LRS) + LRS.index(lr)
-    found = []
+    result = []
     done = 0
     for point in range(POINTS):
         while done < round(point * steps / (POINTS - 1)):
             race.step()
             done += 1
         layers = [layer[place].detach() for layer in race.layers]
-        found.append(of_matrix(per_sample(shape, layers, data)).b_s)
-    return found
+        result.append(of_matrix(per_sample(shape, layers, data)).b_s)
+    return result
 
 
 def critical(steps: list[float]) -> float:
@@ -195,14 +195,16 @@ def critical(steps: list[float]) -> float:
     batches = np.array(BATCHES, float)
     candidates = np.geomspace(1.0, 1e5, 2001)
     log_steps = np.log(np.array(steps))
-    errors = [float(np.var(log_steps - np.log(1 / batches + 1 / one))) for one in candidates]
+    errors = [float(np.var(log_steps - np.log(1 / batches + 1 / entry))) for entry in candidates]
     best = int(np.argmin(errors))
     return math.inf if best == len(candidates) - 1 else float(candidates[best])
 
 
 def doubled(steps: list[float]) -> float:
     """The batch at which samples are twice those at BASE, interpolated in logarithms."""
-    samples = [batch * one / (BASE * steps[0]) for batch, one in zip(BATCHES, steps, strict=True)]
+    samples = [
+        batch * entry / (BASE * steps[0]) for batch, entry in zip(BATCHES, steps, strict=True)
+    ]
     for place in range(1, len(samples)):
         low, high = samples[place - 1], samples[place]
         if high >= 2.0:
@@ -213,8 +215,8 @@ def doubled(steps: list[float]) -> float:
 
 def study(shape: Shape, data: tuple[Tensor, Tensor]) -> dict[str, Any]:
     by_batch = [steps_to_target(Race(shape, batch, data)) for batch in BATCHES]
-    steps_SB = [[found[seed][0] for found in by_batch] for seed in range(len(SEEDS))]
-    lrs_SB = [[found[seed][1] for found in by_batch] for seed in range(len(SEEDS))]
+    steps_SB = [[result[seed][0] for result in by_batch] for seed in range(len(SEEDS))]
+    lrs_SB = [[result[seed][1] for result in by_batch] for seed in range(len(SEEDS))]
     ways = [
         on_the_way(shape, data, seed, lrs_SB[seed][0], steps_SB[seed][0])
         for seed in range(len(SEEDS))
@@ -224,10 +226,10 @@ def study(shape: Shape, data: tuple[Tensor, Tensor]) -> dict[str, Any]:
         "activation": shape.activation,
         "width": shape.width,
         "parameters": shape.parameters,
-        "steps": [[round(one, 2) for one in row] for row in steps_SB],
+        "steps": [[round(entry, 2) for entry in row] for row in steps_SB],
         "lrs": lrs_SB,
         "lr_at_an_end": any(lr in (LRS[0], LRS[-1]) for row in lrs_SB for lr in row),
-        "b_s_on_the_way": [[round(one, 2) for one in way] for way in ways],
+        "b_s_on_the_way": [[round(entry, 2) for entry in way] for way in ways],
         "b_s": [round(statistics.harmonic_mean(way), 2) for way in ways],
         "b50": [round(doubled(row), 2) for row in steps_SB],
         "critical": [round(critical(row), 2) for row in steps_SB],
@@ -255,7 +257,7 @@ def table(rows: list[dict[str, Any]]) -> str:
     lines.append("|---|---|---|---|---|---|---|")
     for row in rows:
         cells = [
-            ", ".join(f"{one:.0f}" for one in row[name]) for name in ("b_s", "critical", "b50")
+            ", ".join(f"{entry:.0f}" for entry in row[name]) for name in ("b_s", "critical", "b50")
         ]
         start = f"| {row['activation']} | {row['depth']} | {row['width']} | {row['parameters']:,} |"
         lines.append(f"{start} {' | '.join(cells)} |")

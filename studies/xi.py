@@ -30,7 +30,7 @@ def xi_along(
     n = len(x_N)
     for density in DENSITIES:
         count = int(np.ceil(density * n))
-        x, residual, found = x_N.copy(), np.zeros((NODES, n), x_N.dtype), []
+        x, residual, xis = x_N.copy(), np.zeros((NODES, n), x_N.dtype), []
         for _ in range(steps):
             fresh = lr * np.stack([gradient(x, node) for node in range(NODES)])
             acc = residual + fresh
@@ -38,10 +38,10 @@ def xi_along(
             residual = acc - sent
             x -= sent.mean(0)
             difference = np.linalg.norm(top(acc.mean(0)[None], count)[0] - sent.mean(0))
-            found.append(float(difference / np.linalg.norm(fresh.mean(0))))
-        low, median, high, most = np.percentile(found, [5, 50, 95, 100]).round(4).tolist()
+            xis.append(float(difference / np.linalg.norm(fresh.mean(0))))
+        low, median, high, limit = np.percentile(xis, [5, 50, 95, 100]).round(4).tolist()
         result[str(density)] = {"count": count, "median": median, "5 %": low, "95 %": high,
-                                "max": most}  # fmt: skip
+                                "max": limit}  # fmt: skip
         print("xi", n, density, result[str(density)], file=sys.stderr, flush=True)
     return result
 
@@ -49,9 +49,9 @@ def xi_along(
 def top(rows: np.ndarray, count: int) -> np.ndarray:
     """Each row with its `count` largest magnitudes kept, the rest zero."""
     places = np.argpartition(np.abs(rows), -count, axis=1)[:, -count:]
-    kept = np.zeros_like(rows)
-    np.put_along_axis(kept, places, np.take_along_axis(rows, places, 1), 1)
-    return kept
+    selected = np.zeros_like(rows)
+    np.put_along_axis(selected, places, np.take_along_axis(rows, places, 1), 1)
+    return selected
 
 
 def xi_w8a(problem: Logistic, batch: int = 64, lr: float = 0.5, steps: int = 1000) -> Any:
@@ -87,8 +87,8 @@ def xi_mnist(folder: Path, batch: int = 64, lr: float = 0.1, steps: int = 500) -
         nn.utils.vector_to_parameters(torch.from_numpy(x), parameters)
         rows = node + NODES * torch.from_numpy(rng.integers(0, len(labels) // NODES, batch))
         loss = nn.functional.cross_entropy(model(images[rows]), labels[rows])
-        found = torch.autograd.grad(loss, parameters)
-        return torch.cat([g.reshape(-1) for g in found]).numpy()
+        result = torch.autograd.grad(loss, parameters)
+        return torch.cat([g.reshape(-1) for g in result]).numpy()
 
     measured = xi_along(gradient, vector.copy(), lr, steps)
     return {"n": len(vector), "batch": batch, "lr": lr, "steps": steps, "xi": measured}

@@ -1,15 +1,15 @@
-"""Batch policies by time to a common target: four tasks on 4 nodes x 1 rank at 1 Gbit/s.
+"""Compare batch size policies by time to a common loss: four tasks, 4 nodes x 1 rank, 1 Gbit/s.
 
     time = alpha x steps + beta x samples to the target,   t(B) = alpha + beta B
 
-Steps and samples are counted unshaped, on threads of one process; the line t(B) is fitted to steps
-that were timed on a virtual cluster (root; tests/cluster), and it is what the policy `goodput` is
-told. `shaped` repeats one training of it on the cluster, where it measures for itself.
+Steps and samples are counted without traffic shaping, on threads of one process. The line t(B) is
+fitted to steps timed on a virtual cluster (needs root; tests/cluster) and is given to the `goodput`
+policy. `shaped` repeats one training on the cluster, where the policy measures the times itself.
 
-The start batch has 8 samples per rank. The target is the held-out loss that it has at a given
-number of samples, the mean over the seeds. Losses are averaged over the evaluations of a short span
-of samples, also when it comes to who has arrived. The step size is chosen for the start batch, on a
-seed of its own; all batches take it in proportion, where nothing else is said.
+The initial batch has 8 samples per rank. The target is the validation loss that it reaches after a
+given number of samples, averaged over the seeds. Losses are always averaged over the evaluations in
+a short span of samples. The learning rate is tuned at the initial batch size on a separate seed,
+and scaled linearly for other batch sizes unless a method says otherwise.
 
     python -m benchmarks.convergence.batch_policies lr     --log LOG [--tasks NAME ...]
     python -m benchmarks.convergence.batch_policies start  --log LOG
@@ -17,9 +17,9 @@ seed of its own; all batches take it in proportion, where nothing else is said.
     python -m benchmarks.convergence.batch_policies run    --log LOG [--methods NAME ...]
     python -m benchmarks.convergence.batch_policies final  --log LOG
     python -m benchmarks.convergence.batch_policies shaped --log LOG
-    python -m benchmarks.convergence.batch_policies table  --log LOG [--out benchmarks/results/NAME.json]
+    python -m benchmarks.convergence.batch_policies table  --log LOG [--out FILE.json]
 
-Every finished training is a line of LOG; those that are there already are skipped.
+Every finished run is a line of LOG, and logged runs are skipped.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ FINAL_SEEDS = range(5)
 
 
 def choose_lr(args: argparse.Namespace, log: Log, task: str) -> None:
-    """The grid of step sizes."""
+    """Run the learning rate grid at the initial batch size."""
     for case in tuning(task):
         once(log, case)
 
 
 def start(args: argparse.Namespace, log: Log, task: str) -> None:
-    """The start batch, which makes the target."""
+    """Train at the initial batch size, which defines the target loss."""
     for seed in args.seeds:
         once(log, Case("start", task, FIXED_START, seed, chosen_lr(log, task)))
 
 
 def run(args: argparse.Namespace, log: Log, task: str) -> None:
-    """All other methods, seed by seed, so that a first answer is there early."""
+    """Train all other methods to the target, seed by seed, so that early results come soon."""
     lr, target = chosen_lr(log, task), target_of(log, task, SEEDS)
     for seed in args.seeds:
         for method in args.methods or methods(TASKS[task]):
@@ -64,7 +64,7 @@ def run(args: argparse.Namespace, log: Log, task: str) -> None:
 
 
 def final(args: argparse.Namespace, log: Log, task: str) -> None:
-    """Equal numbers of samples with a falling step size: the start batch and the policy."""
+    """Train the initial batch size and the policy on equal samples, with learning rate decay."""
     for seed in FINAL_SEEDS:
         for method in (FIXED_START, "goodput"):
             case = Case("final", task, method, seed, chosen_lr(log, task))
@@ -72,32 +72,32 @@ def final(args: argparse.Namespace, log: Log, task: str) -> None:
 
 
 def draw(results: Path) -> Figure:
-    """Per task: seconds to the target by fixed batch and by policy; the policy's batches."""
+    """Plot each task's time to the target by fixed batch size and policy, and the batch sizes."""
     tasks = read_record(results / "batch_policies.json")["tasks"]
     title = "Time to a common loss, 4 nodes x 1 rank at 1 Gbit/s (dotted: misses it)"
     figure, panels = panels_of(2, len(tasks), (3.1 * len(tasks), 5.6), title)
     kinds = {"AdaBatch": "C1", "DiveBatch": "C2", "AdaptDL": "C4", "goodput": BLUE}
-    for column, (task, found) in enumerate(tasks.items()):
+    for column, (task, result) in enumerate(tasks.items()):
         above, below = panels[column], panels[len(tasks) + column]
         swept = {
-            int(name.split()[1]): one
-            for name, one in found["methods"].items()
-            if one["family"] == "fixed" and all(one["reached"])
+            int(name.split()[1]): m
+            for name, m in result["methods"].items()
+            if m["family"] == "fixed" and all(m["reached"])
         }
         above.plot(
-            list(swept), [one["mean_s"] for one in swept.values()], "o-", color=BLACK, markersize=3
+            list(swept), [m["mean_s"] for m in swept.values()], "o-", color=BLACK, markersize=3
         )
         for family, color in kinds.items():
-            mine = [one for one in found["methods"].values() if one["family"] == family]
-            if not mine:
+            members = [m for m in result["methods"].values() if m["family"] == family]
+            if not members:
                 continue
-            best = min(mine, key=lambda one: (not all(one["reached"]), one["mean_s"]))
+            best = min(members, key=lambda m: (not all(m["reached"]), m["mean_s"]))
             style = "-" if all(best["reached"]) else ":"
             above.axhline(best["mean_s"], color=color, linestyle=style, label=family)
             batches = [[d["samples"] / 1000, d["batch_global"]] for d in best["plan"]]
             batches.append([best["samples"][0] / 1000, batches[-1][1]])
-            samples, taken = zip(*batches, strict=True)
-            below.step(samples, taken, where="post", color=color, label=family)
+            samples, sizes = zip(*batches, strict=True)
+            below.step(samples, sizes, where="post", color=color, label=family)
         above.set_xscale("log", base=2)
         above.set_yscale("log")
         above.set_xlabel("fixed batch")
@@ -117,11 +117,11 @@ def main() -> None:
     parser.add_argument("command", choices=[*unshaped, *shaped, "table"])
     parser.add_argument("--log", type=Path, required=True)
     parser.add_argument("--tasks", nargs="+", choices=list(TASKS), default=list(TASKS))
-    parser.add_argument("--methods", nargs="+", metavar="METHOD", help="of `run`; by default all")
+    parser.add_argument("--methods", nargs="+", metavar="METHOD", help="for `run`; by default all")
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=list(SEEDS))
-    parser.add_argument("--rate", default="1gbit", help="of each node's link")
-    parser.add_argument("--steps", type=int, default=60, help="of each batch in `times`")
-    parser.add_argument("--rounds", type=int, default=3, help="of `times`")
+    parser.add_argument("--rate", default="1gbit", help="bandwidth of each node's link")
+    parser.add_argument("--steps", type=int, default=60, help="steps per timing in `times`")
+    parser.add_argument("--rounds", type=int, default=3, help="repetitions of `times`")
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()
     log = Log(args.log)

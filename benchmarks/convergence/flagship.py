@@ -1,22 +1,23 @@
-"""configs/flagship.toml to a target, and the same with each axis switched off, one at a time.
+"""Ablation of configs/flagship.toml: time to a target with each technique switched off in turn.
 
     time = alpha x steps + beta x samples to the target,   t(B) = alpha + beta B
 
-Steps and samples are counted unshaped, with 4 ranks as threads of this process, each a node of its
-own. t(B) is the line through the seconds of a step at two fixed batches on a virtual cluster of 4
-nodes x 1 rank (root; tests/cluster), with its share of a meeting of leaders; the policy `goodput`
-is told it. `whole` repeats one training on the cluster, where the policy measures for itself. The
-step size is chosen for every variant from the same grid, on the first seed. Bytes are those that
-the threads state, also for 4 nodes x 2 ranks.
+Steps and samples are counted without traffic shaping, with 4 ranks as threads of this process, each
+its own node. t(B) is the line through the step times at two fixed batch sizes on a virtual cluster
+of 4 nodes x 1 rank (needs root; tests/cluster), plus a step's share of a Leader SGD round. The
+`goodput` policy is given this line. `whole` repeats one training on the cluster, where the policy
+measures the times itself. Each variant's learning rate is chosen from the same grid, on the first
+seed. Bytes are as counted by the threads, also for 4 nodes x 2 ranks.
 
     python -m benchmarks.convergence.flagship bytes  --log LOG
     python -m benchmarks.convergence.flagship shaped --log LOG [--shorter 1]
     python -m benchmarks.convergence.flagship count  --log LOG [--variants NAME ...]
     python -m benchmarks.convergence.flagship whole  --log LOG
-    python -m benchmarks.convergence.flagship table  --log LOG [--out benchmarks/results/flagship.json]
+    python -m benchmarks.convergence.flagship table  --log LOG [--out FILE.json]
 
-`count` leaves variants whose batch changes out until `shaped` has been run. Every finished run is a
-line of LOG; those that are there already are skipped.
+`count` skips variants with an adaptive batch size until `shaped` has been run. Every finished run
+is a line of LOG, and logged runs are skipped. The stored result is
+benchmarks/results/flagship.json.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from benchmarks.convergence.ablation.cases import (
     FLAGSHIP,
     LRS,
     NETWORK,
+    NODES,
     SEEDS,
     TRAINED,
     VARIANTS,
@@ -41,6 +43,7 @@ from benchmarks.convergence.ablation.cases import (
 )
 from benchmarks.convergence.ablation.count import count, count_bytes
 from benchmarks.convergence.peers.target import Target
+from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.figures import BLUE, RED, bars, panels_of, read_record
 
 if TYPE_CHECKING:
@@ -48,7 +51,7 @@ if TYPE_CHECKING:
 
 
 def bytes_stage(args: argparse.Namespace, log: Log) -> None:
-    """Bytes between nodes, of every variant at both layouts."""
+    """Count the inter-node bytes of every variant, with 1 and 2 ranks per node."""
     for per_node in (1, 2):
         for variant in VARIANTS if per_node > 1 else TRAINED:
             key = Case(variant).key("bytes") | {"per_node": per_node}
@@ -56,65 +59,65 @@ def bytes_stage(args: argparse.Namespace, log: Log) -> None:
 
 
 def shaped(args: argparse.Namespace, log: Log) -> None:
-    """Seconds of a step without a meeting of leaders, and of one with many."""
+    """Time steps on the cluster without synchronization rounds, and with frequent ones."""
     timings = [(batch, cluster.NEVER) for batch in args.batches]
-    with cluster.started() as (up, folder):
+    with start_cluster(NODES, **NETWORK) as (up, folder):
         for variant in args.variants:
             if report.timed_as(variant) != variant:
                 continue
-            meets = [(args.batches[0], cluster.OFTEN)] if variant == FLAGSHIP else []
-            for batch, every in timings + meets:
+            with_rounds = [(args.batches[0], cluster.OFTEN)] if variant == FLAGSHIP else []
+            for batch, every in timings + with_rounds:
                 key = Case(variant).key("shaped") | NETWORK | {"batch": batch, "every": every}
                 time = partial(cluster.time_steps, up, folder, variant, batch, every, args.shorter)
                 log.once(key, time)
 
 
 def count_stage(args: argparse.Namespace, log: Log) -> None:
-    """The grid on the first seed, then the other seeds with its best step size."""
+    """Run the learning rate grid on the first seed, then the other seeds at the best rate."""
     for variant in args.variants:
         times = None
         if Case(variant).loaded().run.batch.adaptive:
             times = report.fitted(log, variant)
             if times is None:
-                print(f"{variant}: its batch goes by times; run shaped first", file=sys.stderr)
+                print(f"{variant}: its policy needs step times; run shaped first", file=sys.stderr)
                 continue
-        told = report.told(times)
+        times_key = report.told(times)
         cases = [Case(variant, lr, SEEDS[0]) for lr in args.lrs]
         for case in cases:
-            log.once(case.key("count", *told), partial(count, case, times))
+            log.once(case.key("count", *times_key), partial(count, case, times))
         lr = report.chosen_lr(log, variant)
         for seed in args.seeds if lr is not None else ():
             case = Case(variant, lr or 0.0, seed)
-            log.once(case.key("count", *told), partial(count, case, times))
+            log.once(case.key("count", *times_key), partial(count, case, times))
 
 
 def whole(args: argparse.Namespace, log: Log) -> None:
-    """The flagship on the cluster to the target."""
+    """Train the flagship to the target on the virtual cluster."""
     case = Case(FLAGSHIP, report.chosen_lr(log, FLAGSHIP) or LRS[1])
-    with cluster.started() as (up, folder):
+    with start_cluster(NODES, **NETWORK) as (up, folder):
         key = case.key("whole") | NETWORK
         log.once(key, partial(cluster.train_whole, up, folder, case))
 
 
 def draw(results: Path) -> Figure:
-    """Bytes of a step with each axis switched off; accuracy against seconds where it is known."""
+    """Plot each variant's bytes per step, and its accuracy over time where that is known."""
     record = read_record(results / "flagship.json")
     variants = record["variants"]
-    curves = {name: found for name, found in variants.items() if found.get("curves")}
+    curves = {name: result for name, result in variants.items() if result.get("curves")}
     title = "configs/flagship.toml, and each of its axes switched off"
     count = 2 if curves else 1
     figure, panels = panels_of(1, count, (5.5 * count, 2.8), title)
     panels[0].set_xscale("log")
     panels[0].set_xlim(0.1, 100.0)
-    sent = {name: [found["bytes_per_node"]["4 x 2"] / 1e6] for name, found in variants.items()}
+    sent = {name: [result["bytes_per_node"]["4 x 2"] / 1e6] for name, result in variants.items()}
     bars(panels[0], sent, "{:.2f}".format)
     panels[0].set_xlabel("MB that a node sends per step, 4 nodes x 2 ranks")
-    for place, (name, found) in enumerate(curves.items()):
-        for seed, curve in enumerate(found["curves"]):
+    for index, (name, result) in enumerate(curves.items()):
+        for seed, curve in enumerate(result["curves"]):
             panels[1].plot(
                 *zip(*curve, strict=True),
-                color=BLUE if place == 0 else f"C{place}",
-                linewidth=1.6 if place == 0 else 0.9,
+                color=BLUE if index == 0 else f"C{index}",
+                linewidth=1.6 if index == 0 else 0.9,
                 label=name if seed == 0 else None,
             )
     if curves:
@@ -137,9 +140,9 @@ def main() -> None:
     parser.add_argument("--variants", nargs="+", choices=TRAINED, default=TRAINED)
     parser.add_argument("--lrs", nargs="+", type=float, choices=LRS, default=list(LRS))
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=list(SEEDS))
-    parser.add_argument("--batches", nargs="+", type=int, default=[64, 512], help="to be timed")
+    parser.add_argument("--batches", nargs="+", type=int, default=[64, 512], help="sizes to time")
     parser.add_argument(
-        "--shorter", type=int, default=1, help="divides the steps of `shaped`, where sums take long"
+        "--shorter", type=int, default=1, help="divisor of the steps of `shaped`, for slow links"
     )
     parser.add_argument("--out", type=Path)
     args = parser.parse_args()

@@ -1,11 +1,11 @@
-"""Losses of runs with a budget of node-hours, beside the same schedule that knew its end.
+"""Compare the loss of runs with a node-hour budget with the same schedule at a known length.
 
     python -m benchmarks.convergence.node_hour_budget [--seeds 10] --out FILE.json
 
-The trainings are real, their clock is simulated: each job has another number of nodes and another
-speed, takes minutes to start, and is killed or told to stop at some hour. The other run of a pair
-takes as many samples in one piece, and its step size falls in the last fifth of them. Digits, a
-perceptron of 32 units, about 1,500 steps.
+The training is real and its clock is simulated: each job has a different number of nodes and speed,
+takes minutes to start, and is killed or asked to stop after some hours. The reference run of each
+pair processes the same number of samples without interruption, and decays its learning rate over
+the last fifth. The task is digits, with an MLP of 32 units, for about 1,500 steps.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ TREE: dict[str, Any] = {
 
 
 class Killed(Exception):
-    """The job's nodes are gone."""
+    """Raised when the simulated job loses its nodes."""
 
 
 class Cluster:
-    """Gives a run one job after the other, on a clock of its own."""
+    """Runs a training as a sequence of jobs on a simulated clock."""
 
     def __init__(self, seed: int) -> None:
         self._rng = np.random.default_rng(seed)
@@ -55,7 +55,7 @@ class Cluster:
         self.used_s, self.jobs = 0.0, 0
 
     def train(self, folder: Path, tree: dict[str, Any]) -> RunOutcome:
-        """Jobs until the run is complete."""
+        """Start jobs until the run is complete."""
         while True:
             self.jobs += 1
             self._nodes = int(self._rng.integers(1, 17))
@@ -81,10 +81,10 @@ class Cluster:
     def _step(self, decide: Any) -> Any:
         def step(budget: Budget, following: Next, clock: Clock) -> Any:
             clock.seconds = (self.used_s - self._began_s) / budget.nodes
-            found = decide(budget, following, clock)
+            decision = decide(budget, following, clock)
             took_s = 32 * self._sample_s * self._speed * float(np.exp(self._rng.normal(0, 0.05)))
             self.used_s, self._left_s = self.used_s + took_s, self._left_s - took_s
-            return found
+            return decision
 
         return step
 
@@ -97,20 +97,20 @@ class Cluster:
 
 
 def trained(folder: Path, tree: dict[str, Any]) -> RunOutcome:
-    """One start of a run, on one rank."""
+    """Launch or resume a run on one rank."""
     loaded, options = from_mapping(TREE | tree), Options(out=folder, resume="auto")
     return run_threads(1, lambda comm: run_on(World(comm), loaded, options))[0]
 
 
 def pair(seed: int) -> dict[str, Any]:
-    """Both runs of a seed."""
+    """Run the budgeted training and its reference for one seed."""
     lr = {"base": 0.2, "schedule": "wsd", "warmup_epochs": 1.0}
     cluster = Cluster(seed)
     with tempfile.TemporaryDirectory() as folder:
         budget = {"budget": f"{BUDGET_H} node-hours"}
         run = cluster.train(Path(folder, "budget"), {"seed": seed, "lr": lr, "train": budget})
-        whole = {"samples": run.samples}
-        known = trained(Path(folder, "known"), {"seed": seed, "lr": lr, "train": whole})
+        length = {"samples": run.samples}
+        known = trained(Path(folder, "known"), {"seed": seed, "lr": lr, "train": length})
     return {
         "seed": seed,
         "jobs": cluster.jobs,

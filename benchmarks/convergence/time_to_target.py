@@ -1,35 +1,34 @@
-"""Time to target of whole trainings: hpctrain, Horovod, DDP with PowerSGD, side by side.
+"""Compare the time to a target of hpctrain, Horovod and DDP with PowerSGD.
 
-    time = steps to target x seconds of a step
+    time = steps to target x seconds per step
 
-Steps to target are counted unshaped on this host, with the same arithmetic: 3 seeds, the same grid
-of learning rates for all systems, the held-out set measured every 25 steps, the target held twice
-in a row. A step's seconds are the median of 200 steps on a virtual cluster (root; tests/cluster);
-of replicas, which meet at few steps, the mean from step 32 on (--steps 224 holds whole rounds).
-`final` compares the last evaluations of trainings of equal length, seed by seed. All systems start
-from the same parameters and take the same samples in the same order.
+Steps to target are counted on this host without traffic shaping, in the same way for all systems: 3
+seeds, one learning rate grid, validation every 25 steps, and the target met twice in a row. The
+step time is the median of 200 steps on a virtual cluster (needs root; tests/cluster). For local
+SGD, which synchronizes in few steps, it is the mean from step 32 on (--steps 224 covers whole
+rounds). `final` compares the last evaluations of runs of equal length, seed by seed. All systems
+start from the same parameters and process the same samples in the same order.
 
-Unshaped, hpctrain's ranks are threads of one process, and exchanges that are linear are computed by
-one rank with the whole batch (`Task.batch_statistics` and `System.linear` say where that holds).
+Without shaping, hpctrain's ranks are threads of one process, and a linear exchange is simulated by
+one rank with the global batch (see `Task.batch_statistics` and `System.linear`).
 
-    python -m benchmarks.convergence.time_to_target steps  --log LOG --task fashion [--systems A B] [--seeds 0]
-    python -m benchmarks.convergence.time_to_target shaped --log LOG --task fashion [--nodes 4 --per-node 1]
-                                               [--rate 100mbit]
-    python -m benchmarks.convergence.time_to_target full   --log LOG --task fashion --systems A --lrs 0.05
-    python -m benchmarks.convergence.time_to_target final  --log LOG --task fashion --systems A --lrs 0.05
-    python -m benchmarks.convergence.time_to_target table  --log LOG [--out FILE.json]
+    BENCH="python -m benchmarks.convergence.time_to_target"
+    $BENCH steps  --log LOG --task fashion [--systems A B] [--seeds 0]
+    $BENCH shaped --log LOG --task fashion [--nodes 4 --per-node 1] [--rate 100mbit]
+    $BENCH full   --log LOG --task fashion --systems A --lrs 0.05
+    $BENCH final  --log LOG --task fashion --systems A --lrs 0.05
+    $BENCH table  --log LOG [--out FILE.json]
 
-Every finished run is one line of LOG; those that are there already are skipped.
+Every finished run is one line of LOG, and logged runs are skipped.
 
-A task without a target (gpt-adamw) is compared at a loss that is chosen afterwards:
-`benchmarks.convergence.peers.plan` says by which runs, `benchmarks.convergence.peers.common_loss` how.
+A task without a target (gpt-adamw) is compared at a loss that is chosen afterwards. `peers/plan.py`
+defines its runs and `peers/common_loss.py` the comparison.
 
-    python -m benchmarks.convergence.time_to_target missing --log LOG --task gpt-adamw
-    python -m benchmarks.convergence.time_to_target rest    --log LOG --task gpt-adamw [--part trainings]
-                                                [--minutes 60] [--at-once 2]
-    python -m benchmarks.convergence.time_to_target compare --log LOG --task gpt-adamw [--loss 1.8]
+    $BENCH missing --log LOG --task gpt-adamw
+    $BENCH rest    --log LOG --task gpt-adamw [--part trainings] [--minutes 60] [--at-once 2]
+    $BENCH compare --log LOG --task gpt-adamw [--loss 1.8]
 
-`rest` runs what is missing, and starts nothing that would last longer than the minutes it has.
+`rest` runs what is missing, and starts no run that would exceed the time limit.
 """
 
 from __future__ import annotations
@@ -60,28 +59,28 @@ DEFAULTS = {"systems": list(SYSTEMS), "seeds": [0, 1, 2], "nodes": 4, "rounds": 
 
 
 def count_steps(args: argparse.Namespace) -> None:
-    """Unshaped runs to the target, seed by seed."""
+    """Train to the target without traffic shaping, seed by seed."""
     side_by_side(args, "steps", jobs(args, shaped=False))
 
 
 def count_final(args: argparse.Namespace) -> None:
-    """Unshaped runs of equal length whose step size falls to 0, evaluated at the end."""
+    """Train for equal steps with the learning rate decaying to 0, and evaluate at the end."""
     change: dict[str, Any] = {"evaluate": False, "to_target": False, "schedule": "cosine"}
     change["steps"] = args.steps or TASKS[args.task].final_steps
     changed = (dataclasses.replace(job, **change) for job in jobs(args, shaped=False))
     side_by_side(args, "final", changed)
 
 
-def side_by_side(args: argparse.Namespace, what: str, wanted: Iterable[Job]) -> None:
-    """Unshaped runs, so many at once as the command line says."""
+def side_by_side(args: argparse.Namespace, stage: str, pending: Iterable[Job]) -> None:
+    """Run unshaped jobs, `--at-once` of them at a time."""
     log = Log(args.log)
     with ThreadPoolExecutor(args.at_once) as pool:
-        for done in [pool.submit(once, log, what, job) for job in wanted]:
+        for done in [pool.submit(once, log, stage, job) for job in pending]:
             done.result()
 
 
 def time_steps(args: argparse.Namespace) -> None:
-    """Seconds of a step on the virtual cluster; the systems take turns in rounds."""
+    """Time steps on the virtual cluster, alternating the order of the systems between rounds."""
     log, task = Log(args.log), TASKS[args.task]
     middle = task.lrs[len(task.lrs) // 2]
     with linked_nodes(args.nodes, args.rate) as where:
@@ -95,7 +94,7 @@ def time_steps(args: argparse.Namespace) -> None:
 
 
 def train_fully(args: argparse.Namespace) -> None:
-    """Whole trainings on the virtual cluster, evaluations and all."""
+    """Train end to end on the virtual cluster, including evaluations."""
     log = Log(args.log)
     with linked_nodes(args.nodes, args.rate) as where:
         for job in jobs(args, shaped=True):
@@ -103,7 +102,7 @@ def train_fully(args: argparse.Namespace) -> None:
 
 
 def jobs(args: argparse.Namespace, *, shaped: bool) -> Iterator[Job]:
-    """Seed by seed, so that a first answer is there early."""
+    """Yield the requested jobs seed by seed, so that early results come soon."""
     for seed in args.seeds:
         for lr in args.lrs or TASKS[args.task].lrs:
             for system in args.systems:
@@ -118,11 +117,11 @@ def jobs(args: argparse.Namespace, *, shaped: bool) -> Iterator[Job]:
 
 
 def draw(results: Path, record: str = "time_to_target.json") -> Figure:
-    """The target's measure against seconds and against MB sent per node; a line per seed."""
+    """Plot the target metric against seconds and against MB sent per node, one line per seed."""
     groups, drawn = [], []
     for group in read_record(results / record)["groups"]:
         systems = group["systems"].items()
-        shown = {n: found for n, found in systems if "curves" in found and "step_s" in found}
+        shown = {n: result for n, result in systems if "curves" in result and "step_s" in result}
         if group["rate"] and shown:
             groups.append(group)
             drawn.append(shown)
@@ -131,7 +130,7 @@ def draw(results: Path, record: str = "time_to_target.json") -> Figure:
     peers = dict.fromkeys(
         name for g in groups for name in g["systems"] if not name.startswith("hpctrain")
     )
-    colors = {name: f"C{1 + place % 9}" for place, name in enumerate(peers)}
+    colors = {name: f"C{1 + index % 9}" for index, name in enumerate(peers)}
     times: dict[str, float] = {}
     for shown in drawn:
         for name in shown.keys() - peers.keys():
@@ -142,9 +141,9 @@ def draw(results: Path, record: str = "time_to_target.json") -> Figure:
     for number, (group, shown) in enumerate(zip(groups, drawn, strict=True)):
         row = panels[2 * number : 2 * number + 2]
         target = Target.parse(group["target"])
-        for name, found in shown.items():
-            for seed, curve in enumerate(found["curves"]):
-                scales = (found["step_s"], found["link_bytes_per_step"] / 1e6)
+        for name, result in shown.items():
+            for seed, curve in enumerate(result["curves"]):
+                scales = (result["step_s"], result["link_bytes_per_step"] / 1e6)
                 for panel, scale in zip(row, scales, strict=True):
                     panel.plot(
                         [point[0] * scale for point in curve],
@@ -157,10 +156,10 @@ def draw(results: Path, record: str = "time_to_target.json") -> Figure:
         for panel, label in zip(row, ("seconds", "MB sent per node"), strict=True):
             panel.set_xscale("log")
             panel.set_xlabel(label)
-        if any("time_s" in found for found in shown.values()):
+        if any("time_s" in result for result in shown.values()):
             for panel in row:
                 panel.axhline(target.value, color=RED, linewidth=0.8)
-            # Where it is decided: the last tenth on the way to the target.
+            # Zoom in on the last tenth of the way to the target.
             ends = (-0.06, 0.02) if target.measure == "accuracy" else (-0.17, 0.5)
             row[0].set_ylim(target.value + ends[0], target.value + ends[1])
         row[0].set_ylabel(f"held-out {target.measure}")
@@ -170,7 +169,7 @@ def draw(results: Path, record: str = "time_to_target.json") -> Figure:
 
 
 def draw_replicas(results: Path) -> Figure:
-    """The same for replicas that meet now and then."""
+    """Plot the time to target of the local SGD methods."""
     return draw(results, "replicas.json")
 
 
@@ -192,16 +191,16 @@ def main() -> None:
     parser.add_argument("--nodes", type=int)
     parser.add_argument("--per-node", type=int, default=1, help="ranks on each node")
     parser.add_argument("--rate", default="100mbit")
-    parser.add_argument("--steps", type=int, help="at most, or in a timing")
+    parser.add_argument("--steps", type=int, help="maximum steps, or steps per timing")
     parser.add_argument("--rounds", type=int)
-    parser.add_argument("--at-once", type=int, default=1, help="unshaped runs side by side")
+    parser.add_argument("--at-once", type=int, default=1, help="concurrent unshaped runs")
     parser.add_argument("--out", type=Path)
     planned = parser.add_argument_group(
         "missing, rest and compare; all else as the task's plan says"
     )
     planned.add_argument("--rates", nargs="+", metavar="RATE", help='such as "270mbit"')
     planned.add_argument("--part", choices=["trainings", "timings"], help="by default both")
-    planned.add_argument("--minutes", type=float, default=math.inf, help="to be done by then")
+    planned.add_argument("--minutes", type=float, default=math.inf, help="time limit")
     planned.add_argument("--loss", type=float, help="by default dense's after 3/4 of its steps")
     args = parser.parse_args()
     if args.command in of_plans:
@@ -214,7 +213,7 @@ def main() -> None:
 
 
 def tabulate(args: argparse.Namespace) -> None:
-    """The tables of all tasks with a target."""
+    """Print the tables of all tasks that have a target."""
     record = report.summarise(Log(args.log))
     if args.out:
         args.out.write_text(json.dumps(record, indent=1) + "\n")

@@ -24,8 +24,8 @@ def test_trajectories_follow_the_expected_loss():
     for batch, delay, lr in ((64, 0, 1.0), (64, 3, 0.2), (16, 8, 0.09)):
         expected = study.expected_losses(lr, 31, batch, delay, 900)
         count = int(np.flatnonzero(expected <= study.TARGET)[0])
-        (found,) = study.iterations(problem, batch, delay, np.array([lr / 0.5]), seed=0)
-        assert found == pytest.approx(count, rel=0.05)
+        (result,) = study.iterations(problem, batch, delay, np.array([lr / 0.5]), seed=0)
+        assert result == pytest.approx(count, rel=0.05)
 
 
 def test_knees_of_the_laws_are_found():
@@ -47,7 +47,7 @@ def test_the_limit_is_where_the_expected_loss_turns():
 
 
 def test_the_trainer_takes_the_steps_of_the_study():
-    found = study.through_hpctrain(1 / 32, batch=16, delay=5, steps=40, ranks=2)
-    assert found["largest_difference"] < 1e-13
-    assert found["loss"] == pytest.approx(found["loss_of_recursion"], rel=1e-12)
-    assert found["loss"] < found["loss_at_start"] / 2
+    result = study.through_hpctrain(1 / 32, batch=16, delay=5, steps=40, ranks=2)
+    assert result["largest_difference"] < 1e-13
+    assert result["loss"] == pytest.approx(result["loss_of_recursion"], rel=1e-12)
+    assert result["loss"] < result["loss_at_start"] / 2

@@ -35,16 +35,16 @@ KINDS = {
 def test_one_axis_is_off_at_a_time():
     for variant in VARIANTS:
         run = Case(variant, 0.03, 2).loaded().run
-        found = (run.exchange.kind, run.exchange.scope, len(run.sync), run.batch.kind)
-        assert found == KINDS[variant]
+        result = (run.exchange.kind, run.exchange.scope, len(run.sync), run.batch.kind)
+        assert result == KINDS[variant]
         assert (run.lr.base, run.seed) == (0.03, 2)
         assert run.exchange.kind == "dense" or run.exchange.hierarchy == (
             variant != "every rank for itself"
         )
 
 
-def add(log: Log, key: dict[str, object], **found: object) -> None:
-    log.once(key, lambda: dict(found))
+def add(log: Log, key: dict[str, object], **result: object) -> None:
+    log.once(key, lambda: dict(result))
 
 
 def test_time_is_by_steps_and_samples(tmp_path):
@@ -62,12 +62,17 @@ def test_time_is_by_steps_and_samples(tmp_path):
     assert report.fitted(log, FIXED) == times
     assert report.fitted(log, "no leaders") is None
     for lr, samples in zip(LRS, (60_000, 30_000, 40_000), strict=True):
-        found = {"steps": 100, "samples": samples, "batches": [[0, 256]], "curve": [[100, 1, 1, 1]]}
-        add(log, Case(FLAGSHIP, lr, SEEDS[0]).key("count", *report.told(times)), **found)
+        result = {
+            "steps": 100,
+            "samples": samples,
+            "batches": [[0, 256]],
+            "curve": [[100, 1, 1, 1]],
+        }
+        add(log, Case(FLAGSHIP, lr, SEEDS[0]).key("count", *report.told(times)), **result)
     assert report.chosen_lr(log, FLAGSHIP) == LRS[1]
     record = report.summarise(log)
-    found = record["variants"][FLAGSHIP]
-    assert found["time_s"] == pytest.approx(100 * times.fixed_s + 30_000 * times.per_sample_s)
+    result = record["variants"][FLAGSHIP]
+    assert result["time_s"] == pytest.approx(100 * times.fixed_s + 30_000 * times.per_sample_s)
     assert "lr" not in record["variants"][OFF]
     assert "| flagship | 0.06 | 100 | 30,000 | 325 ms | 400 ms | 42 s | 1.00 |" in report.table(
         record

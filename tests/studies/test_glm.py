@@ -16,11 +16,11 @@ def signs(n: int, d: int, seed: int = 0) -> np.ndarray:
     return np.random.default_rng(seed).choice([-1.0, 1.0], (n, d))
 
 
-def sparse(n: int, d: int, each: int, seed: int) -> np.ndarray:
+def sparse(n: int, d: int, per_row: int, seed: int) -> np.ndarray:
     rng = np.random.default_rng(seed)
     x = np.zeros((n, d))
     for row in x:
-        row[rng.choice(d, each, replace=False)] = rng.standard_normal(each)
+        row[rng.choice(d, per_row, replace=False)] = rng.standard_normal(per_row)
     return x
 
 
@@ -38,9 +38,9 @@ def test_random_features_of_two_values():
 def test_nothing_falls_below_the_bound(n, d, seed):
     rng = np.random.default_rng(seed)
     x, residual = rng.standard_normal((n, d)), rng.standard_normal(n)
-    found = glm.b_s(x, residual)
-    assert found >= glm.feature_bound(x) * (1 - 1e-9)
-    assert found == pytest.approx(of_matrix(torch.from_numpy(x * residual[:, None])).b_s, rel=1e-6)
+    result = glm.b_s(x, residual)
+    assert result >= glm.feature_bound(x) * (1 - 1e-9)
+    assert result == pytest.approx(of_matrix(torch.from_numpy(x * residual[:, None])).b_s, rel=1e-6)
 
 
 def test_conflict_graph():

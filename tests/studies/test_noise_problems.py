@@ -30,8 +30,8 @@ def network(model, shape):
         names = [name for name, _ in problem.module.named_parameters()]
         sizes = [p.numel() for p in problem.module.parameters()]
         parts = zip(names, problem.module.parameters(), w.split(sizes), strict=True)
-        given = {name: part.view(p.shape) for name, p, part in parts}
-        outputs = torch.func.functional_call(problem.module, given, (problem.inputs,))
+        parameters = {name: part.view(p.shape) for name, p, part in parts}
+        outputs = torch.func.functional_call(problem.module, parameters, (problem.inputs,))
         return F.cross_entropy(outputs, problem.labels_N, reduction="none")
 
     return problem, problem.start(3), losses

@@ -1,4 +1,4 @@
-"""A comparison piece by piece: what is missing follows from the log; the arithmetic is right."""
+"""A planned comparison finds its missing runs from the log, and its arithmetic is right."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ PLAN = dataclasses.replace(
 )  # fmt: skip
 
 
-def add(log, run, **found):
-    """As if it had been measured."""
-    line = {"job": vars(run.job), "diverged": False, "wall_s": 60.0, "load_average": 0.0} | found
+def add(log, run, **result):
+    """Append a run to the log as if it had been measured."""
+    line = {"job": vars(run.job), "diverged": False, "wall_s": 60.0, "load_average": 0.0} | result
     log.append(key_of(run.what, run.job, run.rate) | line)
 
 
@@ -53,7 +53,7 @@ def test_what_is_missing_follows_from_what_was_found(tmp_path):
     assert [seed for _, seed, _ in trainings(log, DDP_DENSE)] == [0, 0, 0, 1, 2, 3]
 
 
-def test_given_step_sizes_are_not_extended(tmp_path):
+def test_given_learning_rates_are_not_extended(tmp_path):
     plan, log = dataclasses.replace(PLAN, lrs=(1e-3,)), Log(tmp_path / "log")
     add(log, Progress(plan, log).training(DILOCO, 1e-3, 0), curve=falling(2.0))
     assert Progress(plan, log).tried(DILOCO) == {1e-3: 2.0}
@@ -85,11 +85,11 @@ def test_the_step_of_a_loss_is_interpolated():
 def test_pairs_give_a_ratio_and_a_difference_with_intervals():
     dense = {0: falling(2.0), 1: falling(2.0)}
     ours = {0: falling(2.0, to=2000), 1: [[2 * step, *rest] for step, *rest in falling(2.0)]}
-    found = common_loss.against(ours, dense, 2.5)
+    result = common_loss.against(ours, dense, 2.5)
     # Ratios 1 and 2: mean of the logarithms; Student's t with 1 degree of freedom: 12.706.
-    assert found["over_dense"]["mean"] == pytest.approx(2**0.5)
-    assert found["over_dense"]["high"] == pytest.approx(2 ** (0.5 + 12.706 / 2), rel=1e-3)
-    assert found["last_less_dense"]["mean"] == pytest.approx(0.0)
+    assert result["over_dense"]["mean"] == pytest.approx(2**0.5)
+    assert result["over_dense"]["high"] == pytest.approx(2 ** (0.5 + 12.706 / 2), rel=1e-3)
+    assert result["last_less_dense"]["mean"] == pytest.approx(0.0)
     assert "over_dense" not in common_loss.against({0: falling(2.0), 1: falling(2.9)}, dense, 2.5)
 
 
@@ -115,9 +115,9 @@ def test_the_table_multiplies_steps_and_seconds(tmp_path, monkeypatch, capsys):
         add(log, run, step_s=[seconds[run.job.system]] * run.job.steps, **sent, steps=run.job.steps)
     assert Progress(PLAN, log).missing() == []
 
-    words = ["compare", "--log", str(tmp_path / "log"), "--task", "gpt-adamw", "--rates", "270mbit"]
-    words += ["--seeds", "0", "1", "--rounds", "1", "--loss", "2.5", "--systems", *PLAN.systems]
-    monkeypatch.setattr(sys, "argv", ["time_to_target", *words])
+    argv = ["compare", "--log", str(tmp_path / "log"), "--task", "gpt-adamw", "--rates", "270mbit"]
+    argv += ["--seeds", "0", "1", "--rounds", "1", "--loss", "2.5", "--systems", *PLAN.systems]
+    monkeypatch.setattr(sys, "argv", ["time_to_target", *argv])
     time_to_target.main()
     text = capsys.readouterr().out
     # 3 - s / 2000 = 2.5 at step 1,000 and 3 - 0.8 s / 2000 = 2.5 at step 1,250.

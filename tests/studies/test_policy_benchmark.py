@@ -1,4 +1,4 @@
-"""What `benchmarks.convergence.batch_policies` makes of its trainings and timings."""
+"""The batch policy benchmark's evaluation of its trainings and timings."""
 
 import math
 from dataclasses import replace
@@ -50,12 +50,12 @@ def test_the_line_through_exact_times_is_found(tmp_path):
 def test_every_method_is_a_configuration(task):
     assert FIXED_START in methods(TASKS[task])
     for name in methods(TASKS[task]):
-        for what in ("run", "final"):
-            run = from_mapping(Case(what, task, name, 0, 0.1).tree()).run
+        for stage in ("run", "final"):
+            run = from_mapping(Case(stage, task, name, 0, 0.1).tree()).run
             assert run.batch.largest <= tasks.CAP
 
 
-def test_times_belong_to_a_training_only_where_they_are_told():
+def test_step_times_enter_the_fingerprint_only_if_given():
     times, other = StepTimes(1.0, 1.0), StepTimes(2.0, 1.0)
     case = Case("run", "convex", "goodput", 0, 0.1)
     assert fingerprint(case, times) != fingerprint(case, other)
@@ -69,22 +69,22 @@ def test_the_seconds_of_a_training_are_those_of_its_steps_and_samples():
         "curve": [[0, 0, 9.0, 0.1], [5, 160, 9.0, 0.1]],
         "plan": [],
     }
-    found = report.of_method([line], 1.0, StepTimes(2.0, 0.5))
-    assert (found["seconds"], found["reached"]) == ([2.0 * 5 + 0.5 * 160], [False])
+    result = report.of_method([line], 1.0, StepTimes(2.0, 0.5))
+    assert (result["seconds"], result["reached"]) == ([2.0 * 5 + 0.5 * 160], [False])
 
 
-def test_the_fastest_that_arrived_stands_for_its_kind():
-    def one(family, mean_s, reached):
+def test_the_fastest_to_reach_the_target_represents_its_family():
+    def method(family, mean_s, reached):
         return {"family": family, "mean_s": mean_s, "reached": reached}
 
-    found = {
-        FIXED_START: one("fixed", 9.0, [True, True]),
-        "fixed 64": one("fixed", 5.0, [True, True]),
-        "fixed 4096": one("fixed", 1.0, [True, False]),
-        "AdaBatch as published": one("AdaBatch", 2.0, [True, True]),
-        "AdaBatch, 5 periods": one("AdaBatch", 3.0, [False, False]),
+    result = {
+        FIXED_START: method("fixed", 9.0, [True, True]),
+        "fixed 64": method("fixed", 5.0, [True, True]),
+        "fixed 4096": method("fixed", 1.0, [True, False]),
+        "AdaBatch as published": method("AdaBatch", 2.0, [True, True]),
+        "AdaBatch, 5 periods": method("AdaBatch", 3.0, [False, False]),
     }
-    assert report.choices(found) == {
+    assert report.choices(result) == {
         "start batch": FIXED_START,
         "best fixed batch": "fixed 64",
         "AdaBatch, best period": "AdaBatch, 5 periods",
@@ -92,26 +92,26 @@ def test_the_fastest_that_arrived_stands_for_its_kind():
     }
 
 
-def test_a_training_on_threads_follows_the_times_it_is_told_and_stops_at_the_target():
+def test_a_training_on_threads_uses_the_given_times_and_stops_at_the_target():
     data = TASKS["convex"].tables["data"] | {"n_train": 2000, "n_test": 200, "features": 8}
     tree = Case("run", "convex", "goodput", 0, 0.1).tree() | {"data": data}
-    found = train(tree, 4, times=StepTimes(1.0, 1e-6), target=0.5, span=200.0)
-    assert found["samples_per_epoch"] == 2000
-    assert arrival(found["curve"], 200.0, 0.5) is not None
-    assert found["curve"][-1][1] < 30 * 2000
-    batches = [decision["batch_global"] for decision in found["plan"]]
+    result = train(tree, 4, times=StepTimes(1.0, 1e-6), target=0.5, span=200.0)
+    assert result["samples_per_epoch"] == 2000
+    assert arrival(result["curve"], 200.0, 0.5) is not None
+    assert result["curve"][-1][1] < 30 * 2000
+    batches = [decision["batch_global"] for decision in result["plan"]]
     assert batches[0] == START
     assert max(batches) > START
 
 
-def test_adaptdl_keeps_the_batch_for_a_whole_pass_and_scales_the_step_size_by_its_averages():
+def test_adaptdl_keeps_the_batch_for_an_epoch_and_scales_the_learning_rate():
     table = Goodput(batch_global=32, batch_max=4096)
     policy = AdaptDL(table)
     s2, mu2, batch = 960.0, 1.0, 128
     sums = GroupSums(4, batch, 3 * s2 + batch * (mu2 + s2 / batch), mu2 + s2 / batch)
     assert sums.moments() == pytest.approx((s2, mu2))
-    seen = Seen(5, 640, 0.9, 700, 4, latest=sums, times=StepTimes(1.0, 1e-3))
-    assert policy.decide(seen).batch_global == 32
+    inputs = Seen(5, 640, 0.9, 700, 4, latest=sums, times=StepTimes(1.0, 1e-3))
+    assert policy.decide(inputs).batch_global == 32
     policy.batch = batch
     gain = (s2 / 32 + mu2) / (s2 / batch + mu2)  # Johnson et al. 2020, at a scale of 4
-    assert policy.decide(seen).gain == pytest.approx(gain)
+    assert policy.decide(inputs).gain == pytest.approx(gain)

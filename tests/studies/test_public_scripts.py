@@ -1,4 +1,4 @@
-"""What `python -m benchmarks.correctness.public_scripts` writes into scripts, and says of their updates."""
+"""The public-scripts benchmark edits scripts correctly and compares their updates."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):
     (clone / "examples/train.py").write_text(
         "import torch\nif 1:\n    for n in 1, 2:\n        pass"
     )
-    for words in (
+    for argv in (
         ["init"],
         ["add", "."],
         ["-c", "user.name=a", "-c", "user.email=a", "commit", "-m", "a"],
     ):
-        subprocess.run(["git", "-C", str(clone), *words], check=True, capture_output=True)
+        subprocess.run(["git", "-C", str(clone), *argv], check=True, capture_output=True)
     lines = {"+1": "import hpctrain", "3": "for n in track.steps(2):", "+4": "print(n)"}
     script = Script("somebody/theirs HEAD", ["examples/train.py", "--fast"], lines)
     assert script.write(tmp_path, tmp_path / "ours") == ["train.py", "--fast"]
@@ -31,7 +31,7 @@ def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("first", "last", "said"),
+    ("first", "last", "verdict"),
     [
         ("abc", "def", "3 + 3 updates, equal"),
         ("abcd", "cdef", "4 + 4 updates, equal"),
@@ -41,14 +41,14 @@ def test_lines_are_as_far_in_as_those_of_the_script(tmp_path):
         ("abx", "def", "DIFFERS"),
     ],
 )
-def test_updates_of_two_starts(first, last, said, tmp_path):
+def test_updates_of_two_starts(first, last, verdict, tmp_path):
     def training(*starts):
-        one = Training.__new__(Training)
-        one.updates = tmp_path / str(len(starts))
-        one.updates.mkdir()
+        single = Training.__new__(Training)
+        single.updates = tmp_path / str(len(starts))
+        single.updates.mkdir()
         for number, start in enumerate(starts):
             for rank in (0, 1):
-                (one.updates / f"{number}-{rank}").write_text("\n".join(start))
-        return one
+                (single.updates / f"{number}-{rank}").write_text("\n".join(start))
+        return single
 
-    assert compared(training("abcdef"), training(first, last)).startswith(said)
+    assert compared(training("abcdef"), training(first, last)).startswith(verdict)

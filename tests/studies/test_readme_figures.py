@@ -1,4 +1,4 @@
-"""The README's slow-network table follows from the record, with one optimizer in all columns."""
+"""The README's slow-network table matches the stored results, with one optimizer throughout."""
 
 from __future__ import annotations
 

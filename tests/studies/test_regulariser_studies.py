@@ -52,8 +52,8 @@ def test_a_race_is_plain_sgd():
         torch.testing.assert_close(ours[place], plain, rtol=1e-4, atol=1e-5)
     mean = width_depth.per_sample(shape, [w.detach() for w in layers], data).mean(0)
     loss = F.cross_entropy(shape.outputs(layers, data[0]), data[1])
-    whole = torch.cat([g.flatten() for g in torch.autograd.grad(loss, layers)])
-    torch.testing.assert_close(mean, whole, rtol=1e-3, atol=1e-5)
+    full = torch.cat([g.flatten() for g in torch.autograd.grad(loss, layers)])
+    torch.testing.assert_close(mean, full, rtol=1e-3, atol=1e-5)
 
 
 def test_the_formula_of_independent_noise(monkeypatch):
@@ -62,12 +62,12 @@ def test_the_formula_of_independent_noise(monkeypatch):
     random = torch.Generator().manual_seed(0)
     g_NP = torch.randn(64, 500, generator=random) + 0.4
     noisy = lambda: g_NP + 0.7 * torch.randn(64, 500, generator=random)  # noqa: E731
-    found = mechanisms.compare(noisy)
+    result = mechanisms.compare(noisy)
     sum_v = 64 * 0.49 * 500
     sum_sq, norm_sq = float(g_NP.square().sum()), float(g_NP.sum(0).square().sum())
-    assert found["predicted"] == pytest.approx(64 * (sum_sq + sum_v) / (norm_sq + sum_v), rel=0.02)
-    assert found["b_s_of_means"] == pytest.approx(of_matrix(g_NP).b_s, rel=0.02)
-    assert found["ratio"] == pytest.approx(1.0, abs=0.03)
+    assert result["predicted"] == pytest.approx(64 * (sum_sq + sum_v) / (norm_sq + sum_v), rel=0.02)
+    assert result["b_s_of_means"] == pytest.approx(of_matrix(g_NP).b_s, rel=0.02)
+    assert result["ratio"] == pytest.approx(1.0, abs=0.03)
 
 
 def test_quantised_and_noisy_gradients_have_the_right_mean():
@@ -89,10 +89,10 @@ def test_a_training_of_two_tasks(method, optimiser, monkeypatch):
     images, labels = torch.randn(96, 784, generator=random), torch.arange(96) % 10
     strength = plasticity.STRENGTHS[method][-1]
     choice = plasticity.Choice("labels", optimiser, method, 0.003, strength)
-    found = plasticity.learn(choice, 0, images, labels)
-    assert {len(values) for values in found.values()} == {2}
-    assert all(0.0 <= value <= 100.0 for value in found["during"] + found["end"])
-    assert all(1.0 <= rank <= 16.0 for rank in found["grad_erank"])
+    result = plasticity.learn(choice, 0, images, labels)
+    assert {len(values) for values in result.values()} == {2}
+    assert all(0.0 <= value <= 100.0 for value in result["during"] + result["end"])
+    assert all(1.0 <= rank <= 16.0 for rank in result["grad_erank"])
 
 
 def test_labels_are_permuted_over_images_or_as_names():
@@ -110,8 +110,8 @@ def test_gains_are_taken_seed_by_seed():
     def runs(*values: float) -> dict[str, list[dict[str, list[float]]]]:
         return {"runs": [{"during": [0.0, v, v, v], "end": [0.0, v, v, v]} for v in values]}
 
-    found = plasticity.gains({"none": runs(10.0, 20.0, 30.0), "spectral": runs(16.0, 25.0, 37.0)})
-    gain = found["more_than_none"]["spectral"]["during, last 3 tasks"]
+    result = plasticity.gains({"none": runs(10.0, 20.0, 30.0), "spectral": runs(16.0, 25.0, 37.0)})
+    gain = result["more_than_none"]["spectral"]["during, last 3 tasks"]
     assert gain["mean"] == pytest.approx(6.0)
     assert gain["each"] == [6.0, 5.0, 7.0]
     assert gain["half_95"] == pytest.approx(4.303 / 3**0.5, rel=1e-3)

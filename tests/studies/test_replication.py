@@ -44,9 +44,9 @@ def test_the_way_to_a_target():
     assert losses[-1] <= target < losses[-2]
     assert samples_to(problem, 1 / 999, 16, 3, target, needed - 64) == math.inf
     assert samples_to(problem, 1.0, 16, 3, target, 1e5) == math.inf  # diverges
-    found = b_s_on_the_way(problem, 1 / 999, 16, 3, needed, 3)
-    assert found[0] == problem.b_s(problem.start())
-    assert len(found) == 3
+    result = b_s_on_the_way(problem, 1 / 999, 16, 3, needed, 3)
+    assert result[0] == problem.b_s(problem.start())
+    assert len(result) == 3
 
 
 def test_reading_a_curve():
@@ -58,5 +58,5 @@ def test_reading_a_curve():
 def test_the_record_holds_the_closed_form():
     record = json.loads(RECORD.read_text())
     for copies in COPIES:
-        one = record["closed_form"][str(copies)]
-        assert one["measured"] == pytest.approx(one["expected"], rel=0.03)
+        entry = record["closed_form"][str(copies)]
+        assert entry["measured"] == pytest.approx(entry["expected"], rel=0.03)

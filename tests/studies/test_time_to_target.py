@@ -12,7 +12,7 @@ from benchmarks.convergence.peers.target import Target
 from benchmarks.convergence.peers.tasks import DENSE, SYSTEMS, TASKS
 from hpctrain.config.loader import from_mapping
 
-ANYWHERE = [name for name, one in SYSTEMS.items() if "optimiser" not in one.tables]
+ANYWHERE = [name for name, system in SYSTEMS.items() if "optimiser" not in system.tables]
 PAIRS = [(t, s) for t in TASKS for s in (PLANS[t].systems if t in PLANS else ANYWHERE)]
 
 
@@ -36,43 +36,45 @@ def test_the_target_must_be_held_twice_in_a_row():
 def test_final_differences_are_paired_and_bounded_on_the_worse_side():
     ours = {"final": {0: [9, 0.30, 0.90], 1: [9, 0.31, 0.91], 2: [9, 0.32, 0.92]}}
     dense = {"final": {0: [9, 0.29, 0.91], 1: [9, 0.31, 0.91], 2: [9, 0.33, 0.91], 3: [9, 0, 0]}}
-    found = report.compare_final(ours, dense, Target("accuracy", 0.9))
-    assert found is not None
-    assert found["seeds"] == [0, 1, 2]
-    assert found["mean"] == pytest.approx(0.0)
+    result = report.compare_final(ours, dense, Target("accuracy", 0.9))
+    assert result is not None
+    assert result["seeds"] == [0, 1, 2]
+    assert result["mean"] == pytest.approx(0.0)
     # Student's t, 2 degrees of freedom, one-sided 95 %: 2.92; standard error 0.01 / sqrt(3).
-    assert found["worst_95"] == pytest.approx(-2.92 * 0.01 / 3**0.5, rel=1e-3)
-    found = report.compare_final(ours, dense, Target("loss", 0.3))
-    assert found is not None
-    assert found["worst_95"] == pytest.approx(2.92 * 0.01 / 3**0.5, rel=1e-3)
+    assert result["worst_95"] == pytest.approx(-2.92 * 0.01 / 3**0.5, rel=1e-3)
+    result = report.compare_final(ours, dense, Target("loss", 0.3))
+    assert result is not None
+    assert result["worst_95"] == pytest.approx(2.92 * 0.01 / 3**0.5, rel=1e-3)
 
 
 def test_time_is_steps_times_step(tmp_path):
     log, lr = Log(tmp_path / "log"), 0.06
 
-    def add(what: str, system: str, ranks: int, seed: int, rate: str = "", **found: object) -> None:
+    def add(
+        stage: str, system: str, ranks: int, seed: int, rate: str = "", **result: object
+    ) -> None:
         job = Job("fashion", system, lr, seed, ranks)
-        record = {"job": vars(job), "steps": 30, "load_average": 0.0, "curve": []} | found
-        log.append(key_of(what, job, rate) | record)
+        record = {"job": vars(job), "steps": 30, "load_average": 0.0, "curve": []} | result
+        log.append(key_of(stage, job, rate) | record)
 
     for seed, step in enumerate((400, 500)):
         add("steps", DENSE, 1, seed, curve=[[step, 0.3, 0.9], [step + 25, 0.3, 0.9]])
     add("shaped", DENSE, 4, 0, "100mbit", step_s=[2.0, 1.0, 3.0], link_bytes=[7] * 30)
     (group,) = report.summarise(log)["groups"]
-    found = group["systems"][DENSE]
-    assert (found["steps"], found["step_s"], found["time_s"]) == (450, 2.0, 900.0)
-    assert found["reached"] == {"0.06": [400, 500]}
+    result = group["systems"][DENSE]
+    assert (result["steps"], result["step_s"], result["time_s"]) == (450, 2.0, 900.0)
+    assert result["reached"] == {"0.06": [400, 500]}
     assert "| Horovod float32 | 0.06 | 450 (400, 500) | 2,000 ms |" in report.table(
         report.summarise(log)
     )
 
 
-def test_a_step_size_at_which_a_seed_diverged_is_not_chosen(tmp_path):
+def test_a_learning_rate_at_which_a_seed_diverged_is_not_chosen(tmp_path):
     log, system = Log(tmp_path / "log"), "hpctrain top-k 1 %, gather"
     for lr, seed, curve in ((0.1, 0, [[9, 0.3, 0.8]]), (0.2, 0, [[9, 0.2, 0.9]]), (0.2, 1, [])):
         job = Job("fashion", system, lr, seed, 4)
         log.append(key_of("final", job, "") | {"job": vars(job), "curve": curve})
     (group,) = report.summarise(log)["groups"]
-    found = group["systems"][system]
-    assert (found["final_lr"], found["final"]) == (0.1, {0: [9, 0.3, 0.8]})
-    assert found["final_diverged"] == {"0.2": [1]}
+    result = group["systems"][system]
+    assert (result["final_lr"], result["final"]) == (0.1, {0: [9, 0.3, 0.8]})
+    assert result["final_diverged"] == {"0.2": [1]}

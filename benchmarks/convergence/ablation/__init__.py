@@ -1,1 +1,1 @@
-"""What `benchmarks.convergence.flagship` trains, counts and times."""
+"""The variants, runs and report of the ablation `benchmarks.convergence.flagship`."""

@@ -1,4 +1,4 @@
-"""The variants of configs/flagship.toml, and the log of what was run: a JSON line each."""
+"""The ablation's variants of configs/flagship.toml, and the JSON Lines log of finished runs."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ CONFIG = Path(__file__).resolve().parents[3] / "configs" / "flagship.toml"
 TARGET = Target("accuracy", 0.88)
 NODES = 4
 NETWORK = {"rate": "100mbit", "switches": 2, "uplink": "10mbit"}
-"""Of the virtual cluster: a group of the flagship is what hangs on one switch."""
+"""Topology of the virtual cluster; the nodes at one switch form one group of the flagship."""
 SEEDS = (0, 1, 2)
 SKIPPED, ROUND = 32, 128
-"""Steps whose bytes do not count, and those whose do: from one meeting of leaders to the next."""
+"""Number of initial steps whose bytes are ignored, and of counted steps (one Leader SGD round)."""
 LRS = (0.03, 0.06, 0.12)
-"""The same grid for every variant, for a batch of 256."""
+"""Learning rate grid for every variant, at a batch size of 256."""
 
 FLAGSHIP, FIXED, OFF = "flagship", "the start batch, fixed", "all off"
 EVERY_RANK = "every rank for itself"
-"""Only its bytes are counted: on nodes of one rank it is the flagship."""
+"""A variant for counting bytes only; with one rank per node it equals the flagship."""
 _NO_LEADERS = ("exchange.scope=world", "sync=[]")
 _FIXED = "batch.kind=fixed"
 VARIANTS: dict[str, tuple[str, ...]] = {
@@ -47,7 +47,7 @@ VARIANTS: dict[str, tuple[str, ...]] = {
     "the best fixed batch": (_FIXED, "batch.batch_global=256"),
     OFF: ("exchange.kind=dense", *_NO_LEADERS, _FIXED, "batch.batch_global=256"),
 }
-"""What is set on top of the configuration."""
+"""The configuration overrides of each variant."""
 TRAINED = [variant for variant in VARIANTS if variant != EVERY_RANK]
 
 COMMON = (
@@ -61,50 +61,50 @@ COMMON = (
     "record.progress=none",
 )
 UNMEASURED = ("batch.kind=fixed", "batch.measure=off", "lr.kind=none")
-"""For steps whose bytes or seconds are counted; the batch is set beside."""
+"""Overrides that fix the batch size and disable noise measurement, for counting bytes or time."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """One training."""
+    """One training run of the ablation: a variant, a learning rate and a seed."""
 
     variant: str
     lr: float = LRS[1]
     seed: int = SEEDS[0]
 
-    def loaded(self, *more: str, length: str = "train.epochs=6") -> Loaded:
-        """Its configuration, with more set on top."""
-        own = (f"lr.base={self.lr}", f"seed={self.seed}", length)
-        return load(CONFIG, [*COMMON, *VARIANTS[self.variant], *own, *more])
+    def loaded(self, *extra: str, length: str = "train.epochs=6") -> Loaded:
+        """Load this run's configuration, with extra overrides applied last."""
+        overrides = (f"lr.base={self.lr}", f"seed={self.seed}", length)
+        return load(CONFIG, [*COMMON, *VARIANTS[self.variant], *overrides, *extra])
 
-    def key(self, what: str, *told: str) -> Line:
-        """What tells its line in the log from others."""
-        text = to_toml(self.loaded().run) + " ".join(told)
-        return {"what": what, **vars(self), "fingerprint": f"{zlib.crc32(text.encode()):08x}"}
+    def key(self, stage: str, *times_key: str) -> Line:
+        """Return the fields that identify this run's line in the log."""
+        text = to_toml(self.loaded().run) + " ".join(times_key)
+        return {"what": stage, **vars(self), "fingerprint": f"{zlib.crc32(text.encode()):08x}"}
 
 
 class Log:
-    """Finished runs."""
+    """A JSON Lines log of finished runs, which lets a benchmark skip what it has done."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def lines(self, **key: Any) -> list[Line]:
-        """Those with these entries, oldest first."""
+        """Return the lines that match all given fields, oldest first."""
         if not self._path.exists():
             return []
         lines = map(json.loads, self._path.read_text().splitlines())
         return [line for line in lines if all(line.get(k) == v for k, v in key.items())]
 
     def find(self, key: Line) -> Line | None:
-        """The newest line of a key; None where there is none."""
-        found = self.lines(**key)
-        return found[-1] if found else None
+        """Return the newest line with this key, or None."""
+        matches = self.lines(**key)
+        return matches[-1] if matches else None
 
     def once(self, key: Line, run: Callable[[], Line]) -> Line:
-        """The newest line of a key; made now where there is none."""
-        if found := self.find(key):
-            return found
+        """Return the newest line with this key; if there is none, run and log it now."""
+        if cached := self.find(key):
+            return cached
         load_average = os.getloadavg()[0]
         line = key | run() | {"load_average": load_average, "machine": describe_machine()}
         with open(self._path, "a") as file:

@@ -1,16 +1,13 @@
-"""Seconds of a step on the virtual cluster, and the flagship as a whole there."""
+"""Time steps, and train the flagship end to end, on the virtual cluster."""
 
 from __future__ import annotations
 
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from benchmarks.convergence.ablation.cases import NETWORK, NODES, UNMEASURED, Case, Line
+from benchmarks.convergence.ablation.cases import NODES, UNMEASURED, Case, Line
 from benchmarks.convergence.ablation.count import read_training
 from hpctrain.config.loader import Loaded
 from hpctrain.config.toml_write import to_toml
@@ -21,42 +18,32 @@ if TYPE_CHECKING:
     from tests.cluster.cluster import Cluster
 
 SKIPPED, TIMED, OFTEN = 16, 32, 16
-"""Steps of a timing that do not count, those that do, and those from one meeting of leaders to the
-next where it is meetings that are timed: any 16 steps in a row hold one."""
+"""Numbers of warm-up steps and of timed steps, and the period of Leader SGD when its rounds are
+being timed: any 16 consecutive steps then contain one round.
+"""
 NEVER = 1_000_000
 ENVIRONMENT = {"PYTHONPATH": ".", "OMP_NUM_THREADS": "1"}
-
-
-@contextmanager
-def started() -> Iterator[tuple[Cluster, Path]]:
-    """A cluster, and a folder that all of its nodes see."""
-    from tests.cluster.cluster import Cluster
-
-    with tempfile.TemporaryDirectory(dir="/tmp") as name:
-        folder = Path(name)
-        with Cluster.up(NODES, **NETWORK, shared=(folder,)) as cluster:
-            yield cluster, folder
 
 
 def time_steps(
     cluster: Cluster, folder: Path, variant: str, batch: int, every: int, shorter: int
 ) -> Line:
-    """Mean seconds of a step at a fixed batch.
+    """Measure the mean step time at a fixed batch size.
 
     Args:
-        cluster: A rank on each node.
-        folder: Seen by all nodes.
-        variant: Which.
-        batch: Of the step, over all ranks.
-        every: Steps from one meeting of leaders to the next, where the variant has leaders.
-        shorter: Steps are divided by it.
+        cluster: The virtual cluster, with one rank per node.
+        folder: A directory that all nodes share.
+        variant: Name of the ablation variant.
+        batch: Global batch size.
+        every: Period of Leader SGD, if the variant uses it.
+        shorter: Divisor of the numbers of steps.
     """
     skipped, timed = SKIPPED // shorter, TIMED // shorter
-    more = (*UNMEASURED, f"batch.batch_global={batch}")
-    more += ("record.every_steps=1", "evaluate.every_epochs=0", "data.limit_test=100")
+    overrides = (*UNMEASURED, f"batch.batch_global={batch}")
+    overrides += ("record.every_steps=1", "evaluate.every_epochs=0", "data.limit_test=100")
     if Case(variant).loaded().run.sync:
-        more += (f"sync=[{{kind='leader', scope='world', every={every}, pull=0.5}}]",)
-    loaded = Case(variant, 1e-4).loaded(*more, length=f"train.steps={skipped + timed}")
+        overrides += (f"sync=[{{kind='leader', scope='world', every={every}, pull=0.5}}]",)
+    loaded = Case(variant, 1e-4).loaded(*overrides, length=f"train.steps={skipped + timed}")
     run = train(cluster, folder, loaded)
     lines = [line for line in read(run / "metrics.jsonl") if line["kind"] == "step"]
     first = next(line for line in lines if line["step"] >= skipped)
@@ -67,19 +54,19 @@ def time_steps(
 
 
 def train_whole(cluster: Cluster, folder: Path, case: Case) -> Line:
-    """A training on the cluster that stops at the target; seconds without evaluations."""
+    """Train to the target on the cluster, and report the time excluding evaluations."""
     run = train(cluster, folder, case.loaded("record.every_steps=1"))
-    found, lines = read_training(run), list(read(run / "metrics.jsonl"))
-    if found["steps"] is None:
-        return found | {"seconds": None}
+    result, lines = read_training(run), list(read(run / "metrics.jsonl"))
+    if result["steps"] is None:
+        return result | {"seconds": None}
     began = next(line["time_s"] for line in lines if line["kind"] == "step")
-    before = [x for x in lines if x["kind"] == "eval" and x["step"] <= found["steps"]]
+    before = [x for x in lines if x["kind"] == "eval" and x["step"] <= result["steps"]]
     spent = before[-1]["time_s"] - began - sum(line["eval_s"] for line in before)
-    return found | {"seconds": round(spent, 1)}
+    return result | {"seconds": round(spent, 1)}
 
 
 def train(cluster: Cluster, folder: Path, loaded: Loaded) -> Path:
-    """Run it with a rank on each node, to its end or to the target; its run folder.
+    """Train with one rank per node, to the end or the target; return the run directory.
 
     Raises:
         RuntimeError: it failed.
@@ -87,10 +74,10 @@ def train(cluster: Cluster, folder: Path, loaded: Loaded) -> Path:
     run = folder / f"run-{time.time_ns()}"
     config, log = run.with_suffix(".toml"), run.with_suffix(".log")
     config.write_text(to_toml(loaded.run))
-    words = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", str(run)]
+    argv = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", str(run)]
     with open(log, "w") as sink:
         process = cluster.start(
-            cluster.mpirun(words, NODES, 1), extra=ENVIRONMENT, stdout=sink, stderr=sink
+            cluster.mpirun(argv, NODES, 1), extra=ENVIRONMENT, stdout=sink, stderr=sink
         )
         while process.poll() is None:
             time.sleep(1.0)

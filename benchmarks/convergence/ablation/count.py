@@ -1,4 +1,4 @@
-"""Steps, samples and bytes, with the ranks as threads of this process."""
+"""Count steps, samples and bytes, with the ranks as threads of this process."""
 
 from __future__ import annotations
 
@@ -33,30 +33,33 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 def count(case: Case, times: StepTimes | None) -> Line:
-    """A training to the target.
+    """Train to the target, and count the steps and samples that it took.
 
     Args:
-        case: Which.
-        times: What its batch policy is told of the times of steps.
+        case: The run to train.
+        times: The step times to give to its batch size policy.
     """
     loaded = case.loaded("data.prefetch=0", "record.every_steps=25")
     return on_threads(loaded, range(NODES), times, read_training)
 
 
 def count_bytes(variant: str, per_node: int) -> Line:
-    """Bytes between nodes per step and node, over one round of leaders; measuring is off."""
-    more = (*UNMEASURED, f"batch.batch_global={NODES * per_node}")
-    more += ("data.limit_train=4000", "data.limit_test=8", "data.prefetch=0")
-    more += ("record.every_steps=1", "evaluate.every_epochs=0")
-    loaded = Case(variant, 1e-4).loaded(*more, length=f"train.steps={SKIPPED + ROUND + 16}")
+    """Count the inter-node bytes per step and node over one Leader SGD round."""
+    overrides = (*UNMEASURED, f"batch.batch_global={NODES * per_node}")
+    overrides += ("data.limit_train=4000", "data.limit_test=8", "data.prefetch=0")
+    overrides += ("record.every_steps=1", "evaluate.every_epochs=0")
+    loaded = Case(variant, 1e-4).loaded(*overrides, length=f"train.steps={SKIPPED + ROUND + 16}")
     node_of = [rank // per_node for rank in range(NODES * per_node)]
     return on_threads(loaded, node_of, None, read_bytes)
 
 
 def on_threads(
-    loaded: Loaded, node_of: Sequence[int], times: StepTimes | None, look: Callable[[Path], Line]
+    loaded: Loaded,
+    node_of: Sequence[int],
+    times: StepTimes | None,
+    read_results: Callable[[Path], Line],
 ) -> Line:
-    """A training, stopped at the target; what `look` finds in its folder."""
+    """Train until the target is reached, and return `read_results` of the run directory."""
     began, diverged = time.process_time(), False
 
     def rank(folder: Path, comm: Communicator) -> None:
@@ -74,28 +77,31 @@ def on_threads(
             if not isinstance(error.__cause__, NonFinite):
                 raise
             diverged = True
-        found = look(folder)
-    return found | {"diverged": diverged, "cpu_s": round(time.process_time() - began, 1)}
+        result = read_results(folder)
+    return result | {"diverged": diverged, "cpu_s": round(time.process_time() - began, 1)}
 
 
 @dataclass
 class Arrival:
-    """In place of a run's requests to stop: stops it once the target was held twice in a row."""
+    """Replaces a run's stop request: stops once two consecutive evaluations meet the target."""
 
     session: Session
     seen: list[Mapping[str, float]] = field(default_factory=list)
 
     def poll(self, save_s: float, late: int = 0) -> int:
-        """As `signals.StopRequest.poll`. Local, equal on all ranks."""
+        """Return the stop reason, like `signals.StopRequest.poll`.
+
+        Local, identical on all ranks.
+        """
         results = self.session.results
         if results and (not self.seen or self.seen[-1] is not results):
             self.seen.append(results)
-        curve = [(0.0, found["loss"], found["accuracy"]) for found in self.seen]
+        curve = [(0.0, metrics["loss"], metrics["accuracy"]) for metrics in self.seen]
         return signals.NONE if TARGET.reached_at(curve) is None else signals.STOP_FILE
 
 
 def read_training(folder: Path) -> Line:
-    """Where a training arrived, its curve of (step, samples, loss, accuracy), and its batches."""
+    """Read a run's step and samples at the target, its batch sizes and its validation curve."""
     lines = [line for line in read(folder / "metrics.jsonl") if line["kind"] == "eval"]
     curve = [[line[name] for name in ("step", "samples", "loss", "accuracy")] for line in lines]
     curve = [point for point in curve if point[2] is not None]
@@ -109,10 +115,10 @@ def read_training(folder: Path) -> Line:
 
 
 def read_bytes(folder: Path) -> Line:
-    """Bytes per step and node, over one round.
+    """Read the bytes sent per step and node over one synchronization round.
 
-    A line tells the mean of the steps since the one before, as far as they were heard of. The last
-    line of a run, which hears of all that is left, is not among them.
+    A metrics row holds the mean over the steps reduced since the previous row. The run's last row,
+    which covers all remaining steps, is excluded.
     """
     lines = [line for line in read(folder / "metrics.jsonl") if line["kind"] == "step"]
     pairs = [(a, b) for a, b in zip(lines, lines[1:], strict=False) if a["step"] >= SKIPPED]

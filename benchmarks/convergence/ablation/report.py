@@ -1,4 +1,4 @@
-"""What the log says: lines t(B), chosen step sizes, times to the target."""
+"""Summarize the ablation's log: step time models, best learning rates and times to the target."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from hpctrain.batch import StepTimes
 
 
 def timed_as(variant: str) -> str:
-    """The variant whose steps were timed: at equal batches, all that differ in the policy alone."""
+    """Return the variant whose timings apply; variants that differ only in policy share them."""
     return FLAGSHIP if VARIANTS[variant][:1] == VARIANTS[FIXED][:1] else variant
 
 
 def fitted(log: Log, variant: str) -> StepTimes | None:
-    """t(B) through the smallest and the largest batch timed; None before both are.
+    """Fit t(B) through the smallest and largest timed batch sizes; None until both exist.
 
-    Where the sum takes seconds, a larger batch is hidden behind it, and the line is flat.
+    If the all-reduce takes seconds it hides the cost of a larger batch, and the line is flat.
     """
     by_batch = timed(log, timed_as(variant), NEVER)
     if len(by_batch) < 2:
@@ -44,47 +44,47 @@ def fitted(log: Log, variant: str) -> StepTimes | None:
 
 
 def timed(log: Log, variant: str, every: int) -> dict[int, float]:
-    """Batch -> seconds of a step, with leaders that meet so often."""
+    """Return the measured step time at each batch size, for this period of Leader SGD."""
     key = Case(variant).key("shaped") | NETWORK | {"every": every}
     return {line["batch"]: line["step_s"] for line in log.lines(**key)}
 
 
 def meeting_s(log: Log) -> float:
-    """Seconds of a meeting of leaders: equal for all variants, which have the same parameters."""
-    with_them, without = (timed(log, FLAGSHIP, every) for every in (OFTEN, NEVER))
-    return max((OFTEN * (with_them[b] - without[b]) for b in with_them if b in without), default=0)
+    """Return the seconds of one Leader SGD round, which are the same for all variants."""
+    synced, without = (timed(log, FLAGSHIP, every) for every in (OFTEN, NEVER))
+    return max((OFTEN * (synced[b] - without[b]) for b in synced if b in without), default=0)
 
 
 def told(times: StepTimes | None) -> tuple[str, ...]:
-    """What a policy is told of the times, for the key of a run."""
+    """Format the step times given to a policy as part of a run's log key."""
     return (f"{times.fixed_s:.3g}", f"{times.per_sample_s:.3g}") if times else ()
 
 
 def counted(log: Log, case: Case) -> Line | None:
-    """A training from the log, told the times that are there now; None where there is none."""
+    """Return the logged training that was run with the current step times, or None."""
     adaptive = case.loaded().run.batch.adaptive
     times = fitted(log, case.variant) if adaptive else None
     return log.find(case.key("count", *told(times)))
 
 
 def seconds(line: Line, times: StepTimes) -> float:
-    """To the target."""
+    """Return the modelled seconds that a logged training took to reach the target."""
     return float(times.fixed_s * line["steps"] + times.per_sample_s * line["samples"])
 
 
 def chosen_lr(log: Log, variant: str) -> float | None:
-    """The step size that arrives first on the first seed; None where none does.
+    """Return the learning rate that reaches the target first on the first seed, or None.
 
-    Before t(B) is known, the one with the fewest steps, which is the same at a fixed batch.
+    Until t(B) is known this goes by the number of steps, which is equivalent at a fixed batch size.
     """
     times = fitted(log, variant) or StepTimes(1.0, 0.0)
-    found = {lr: counted(log, Case(variant, lr, SEEDS[0])) for lr in LRS}
-    arrived = {lr: line for lr, line in found.items() if line and line["steps"] is not None}
+    runs = {lr: counted(log, Case(variant, lr, SEEDS[0])) for lr in LRS}
+    arrived = {lr: line for lr, line in runs.items() if line and line["steps"] is not None}
     return min(arrived, key=lambda lr: seconds(arrived[lr], times)) if arrived else None
 
 
 def summarise(log: Log) -> dict[str, Any]:
-    """The record: every variant with what is known of it."""
+    """Build the result record, with everything that is known about each variant."""
     variants: dict[str, Any] = {}
     for variant in VARIANTS:
         sent = log.lines(what="bytes", variant=variant)
@@ -102,63 +102,63 @@ def summarise(log: Log) -> dict[str, Any]:
 
 
 def trained(log: Log, variant: str) -> dict[str, Any]:
-    """Trainings of one variant with its step size, by seed; seconds where t(B) is known."""
+    """Summarize a variant's runs at its best learning rate, with seconds if t(B) is known."""
     lr, times = chosen_lr(log, variant), fitted(log, variant)
     if lr is None:
         return {}
     lines = [line for seed in SEEDS if (line := counted(log, Case(variant, lr, seed)))]
-    found: dict[str, Any] = {
+    summary: dict[str, Any] = {
         "lr": lr,
         "steps": [line["steps"] for line in lines],
         "samples": [line["samples"] for line in lines],
         "batches": [line["batches"] for line in lines],
     }
     if times is None:
-        return found
-    found |= {"fixed_s": times.fixed_s, "per_sample_s": times.per_sample_s, "curves": []}
+        return summary
+    summary |= {"fixed_s": times.fixed_s, "per_sample_s": times.per_sample_s, "curves": []}
     for line in lines:
         points = [(at, samples, accuracy) for at, samples, _, accuracy in line["curve"]]
         spent = [times.fixed_s * at + times.per_sample_s * samples for at, samples, _ in points]
-        found["curves"].append(
+        summary["curves"].append(
             [[round(s, 2), accuracy] for s, (*_, accuracy) in zip(spent, points, strict=True)]
         )
     arrived = [seconds(line, times) for line in lines if line["steps"] is not None]
     if len(arrived) == len(lines):
-        found |= {"seconds": arrived, "time_s": statistics.median(arrived)}
-    return found
+        summary |= {"seconds": arrived, "time_s": statistics.median(arrived)}
+    return summary
 
 
 def table(record: dict[str, Any]) -> str:
-    """The record in Markdown."""
+    """Format the result record as a Markdown table."""
     rows = [
         "| variant | lr | steps | samples | t(64) | t(256) | time | of flagship "
         "| MB per step and node, 4 x 1 | 4 x 2 |",
         "|---|---|---|---|---|---|---|---|---|---|",
     ]
     usual = record["variants"][FLAGSHIP].get("time_s")
-    for variant, found in record["variants"].items():
-        cells = [variant, *_arrival(found), *_time(found, usual)]
-        cells += [_mb(found["bytes_per_node"].get(layout)) for layout in ("4 x 1", "4 x 2")]
+    for variant, result in record["variants"].items():
+        cells = [variant, *_arrival(result), *_time(result, usual)]
+        cells += [_mb(result["bytes_per_node"].get(layout)) for layout in ("4 x 1", "4 x 2")]
         rows.append(f"| {' | '.join(cells)} |")
     return "\n".join(rows)
 
 
-def _arrival(found: dict[str, Any]) -> list[str]:
-    if "lr" not in found:
+def _arrival(result: dict[str, Any]) -> list[str]:
+    if "lr" not in result:
         return ["-"] * 3
-    counts = [[n for n in found[name] if n is not None] for name in ("steps", "samples")]
-    return [f"{found['lr']:g}", *(f"{statistics.median(n):,.0f}" for n in counts)]
+    counts = [[n for n in result[name] if n is not None] for name in ("steps", "samples")]
+    return [f"{result['lr']:g}", *(f"{statistics.median(n):,.0f}" for n in counts)]
 
 
-def _time(found: dict[str, Any], usual: float | None) -> list[str]:
-    if "fixed_s" not in found:
+def _time(result: dict[str, Any], usual: float | None) -> list[str]:
+    if "fixed_s" not in result:
         return ["-"] * 4
-    steps = [found["fixed_s"] + batch * found["per_sample_s"] for batch in (64, 256)]
+    steps = [result["fixed_s"] + batch * result["per_sample_s"] for batch in (64, 256)]
     cells = [f"{1e3 * step_s:.0f} ms" for step_s in steps]
-    if "time_s" not in found:
+    if "time_s" not in result:
         return [*cells, "not reached", "-"]
-    share = f"{found['time_s'] / usual:.2f}" if usual else "-"
-    return [*cells, f"{found['time_s']:.0f} s", share]
+    share = f"{result['time_s'] / usual:.2f}" if usual else "-"
+    return [*cells, f"{result['time_s']:.0f} s", share]
 
 
 def _mb(nbytes: int | None) -> str:

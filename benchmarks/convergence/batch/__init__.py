@@ -1,1 +1,1 @@
-"""Batch policies against each other, by time to a common target."""
+"""The tasks, runs and report of `benchmarks.convergence.batch_policies`."""

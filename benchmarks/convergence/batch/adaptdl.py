@@ -1,13 +1,13 @@
-"""AdaptDL's choice of the batch as a policy of hpctrain, for `benchmarks.convergence.batch_policies`.
+"""AdaptDL's batch size rule as an hpctrain policy, the baseline of `batch_policies.py`.
 
-The best batch is found by AdaptDL's own `GoodputFunction` (`pip install adaptdl`, 0.2.11), which is
-told the line t(B) as `goodput` is. Around it, by the formulas of its `GradientNoiseScale`,
-`AdaScale` and `AdaptiveDataLoader`, because those work on torch's DistributedDataParallel only:
+AdaptDL's own `GoodputFunction` (`pip install adaptdl`, 0.2.11) finds the best batch size, from the
+same line t(B) that `goodput` gets. The rest is reimplemented from the formulas of its
+`GradientNoiseScale`, `AdaScale` and `AdaptiveDataLoader`, which require DistributedDataParallel:
 
-    g, v    averages of |G|² and of the noise of a step at the start batch, smoothed by 0.999 per
-            start batch of samples, from the gradients of the ranks
-    lr      times (v + g) / (v / S + g), S = batch over start batch, at every step
-    batch   looked at when a pass over the data begins, changed for a gain of more than 5 %
+    g, v    averages of |G|² and of a step's noise at the initial batch size, smoothed by 0.999 per
+            initial batch of samples, from the ranks' gradients
+    lr      times (v + g) / (v / S + g), S = batch size / initial batch size, at every step
+    batch   reconsidered at the start of each epoch, and changed for a gain of more than 5 %
 
 Source: Qiao et al. 2021, "Pollux", OSDI; github.com/petuum/adaptdl.
 """
@@ -23,39 +23,39 @@ _GAIN = 1.05
 
 
 class AdaptDL:
-    """Runs the rule at the top of this file.
+    """Batch size policy that follows AdaptDL: goodput each epoch, AdaScale at every step.
 
     Args:
-        table: `check_every = 1` and `measure = "on"`, so that it sees every step.
+        config: The [batch] section, with `check_every = 1` and `measure = "on"`.
     """
 
-    def __init__(self, table: AdaptiveTable) -> None:
-        self._start, self._most = table.batch_global, table.batch_max
+    def __init__(self, config: AdaptiveTable) -> None:
+        self._start, self._most = config.batch_global, config.batch_max
         self.batch = self._start
         self._passes = 0
         self._noise = Average()
         self._signal = Average()
 
-    def decide(self, seen: Seen) -> Decision:
-        """What the next step takes, and the step size for it. Local."""
-        if seen.latest is not None:
-            s2, mu2 = seen.latest.moments()
-            kept = _SMOOTHING ** (seen.latest.samples / self._start)
-            self._noise.add(s2 / self._start, kept)
-            self._signal.add(mu2, kept)
+    def decide(self, inputs: Seen) -> Decision:
+        """Return the next step's batch size and learning rate factor. Local."""
+        if inputs.latest is not None:
+            s2, mu2 = inputs.latest.moments()
+            decay = _SMOOTHING ** (inputs.latest.samples / self._start)
+            self._noise.add(s2 / self._start, decay)
+            self._signal.add(mu2, decay)
         before, reason = self.batch, ""
-        begins, self._passes = int(seen.epoch) > self._passes, int(seen.epoch)
-        if begins and seen.times is not None:
-            self.batch = self._best(seen.ranks, seen.times)
+        begins, self._passes = int(inputs.epoch) > self._passes, int(inputs.epoch)
+        if begins and inputs.times is not None:
+            self.batch = self._best(inputs.ranks, inputs.times)
             reason = f"{before} -> {self.batch}: a new pass" if self.batch != before else ""
         return Decision(self.batch, gain=self._lr_factor(), reason=reason)
 
     def state(self) -> State:
-        """Not kept: trainings of this benchmark are not resumed."""
+        """Return an empty state: this benchmark's runs are never resumed."""
         return State()
 
     def load_state(self, state: State) -> None:
-        """Nothing to take back."""
+        """Do nothing: there is no state to restore."""
 
     def _lr_factor(self) -> float:
         noise, signal = max(self._noise.value, 1e-6), max(self._signal.value, 0.0)
@@ -64,7 +64,7 @@ class AdaptDL:
     def _best(self, ranks: int, times: StepTimes) -> int:
         from adaptdl.goodput import GoodputFunction, GradParams, PerfParams
 
-        # Seconds of a step: alpha_n + beta_c times the samples of a rank; the rest is negligible.
+        # Step time: alpha_n + beta_c times the samples of a rank; the rest is negligible.
         perf = PerfParams(
             alpha_c=1e-12,
             beta_c=times.per_sample_s * ranks,
@@ -76,30 +76,30 @@ class AdaptDL:
         )
         grad = GradParams(max(self._signal.value, 0.0), max(self._noise.value, 1e-6))
         function = GoodputFunction(perf, grad, self._start)
-        found, share, passes = function.optimize(
+        goodput, share, passes = function.optimize(
             ranks,
             ranks,
             max_batch_size=self._most,
             atomic_bsz_range=(1, self._most // ranks),
             accumulation=True,
         )
-        if found / function(ranks, ranks, self.batch // ranks, 0) <= _GAIN:
+        if goodput / function(ranks, ranks, self.batch // ranks, 0) <= _GAIN:
             return self.batch
         return int(ranks * share * (passes + 1))
 
 
 class Average:
-    """An exponential average without the bias of its start."""
+    """An exponential moving average with bias correction for its first values."""
 
     def __init__(self) -> None:
         self._sum, self._weight = 0.0, 0.0
 
-    def add(self, value: float, kept: float) -> None:
-        """Take a value in; `kept` is the share of what was known."""
-        self._sum = kept * self._sum + (1.0 - kept) * value
-        self._weight = kept * self._weight + (1.0 - kept)
+    def add(self, value: float, decay: float) -> None:
+        """Add a value; `decay` is the weight that the previous average keeps."""
+        self._sum = decay * self._sum + (1.0 - decay) * value
+        self._weight = decay * self._weight + (1.0 - decay)
 
     @property
     def value(self) -> float:
-        """0 before there is one."""
+        """The bias-corrected average; 0 before the first value."""
         return self._sum / self._weight if self._weight else 0.0

@@ -1,4 +1,4 @@
-"""Seconds of a step on the virtual cluster, and whole trainings there."""
+"""Time steps, and train end to end, on the virtual cluster."""
 
 from __future__ import annotations
 
@@ -6,9 +6,6 @@ import argparse
 import os
 import statistics
 import sys
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,6 +14,7 @@ import numpy as np
 from benchmarks.convergence.batch.runs import Case, Log, chosen_lr, target_of
 from benchmarks.convergence.batch.tasks import CAP, RANKS, SEEDS, START, TASKS, Tree
 from benchmarks.convergence.batch.train import record_of
+from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.machine import describe_machine
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import from_mapping
@@ -27,14 +25,14 @@ if TYPE_CHECKING:
     from tests.cluster.cluster import Cluster
 
 TIMED = (START, 4 * START, 16 * START, 64 * START, CAP)
-"""Batches whose steps are timed."""
+"""Batch sizes whose steps are timed."""
 SKIPPED = 10
-"""First steps, which are not."""
+"""Number of warm-up steps that are not timed."""
 
 
 def time_steps(args: argparse.Namespace, log: Log) -> None:
-    """Steps of fixed batches; tasks and batches take turns in rounds."""
-    with started(args.rate) as (cluster, folder):
+    """Time steps at fixed batch sizes, alternating the order of the sizes between rounds."""
+    with start_cluster(RANKS, rate=args.rate) as (cluster, folder):
         for turn in range(args.rounds):
             for task in args.tasks:
                 for size in TIMED[:: 1 if turn % 2 == 0 else -1]:
@@ -58,8 +56,8 @@ def time_steps(args: argparse.Namespace, log: Log) -> None:
 
 
 def train_shaped(args: argparse.Namespace, log: Log) -> None:
-    """One training by the policy that measures for itself, to the target."""
-    with started(args.rate) as (cluster, folder):
+    """Train each task on the cluster with the goodput policy, which measures its own times."""
+    with start_cluster(RANKS, rate=args.rate) as (cluster, folder):
         for task in args.tasks:
             case = Case("run", task, "goodput", SEEDS[0], chosen_lr(log, task))
             tree = case.tree() | {"record": {"every_steps": 1, "progress": "none"}}
@@ -68,16 +66,16 @@ def train_shaped(args: argparse.Namespace, log: Log) -> None:
             run_folder = train_there(cluster, folder, tree, task)
             lines = [x for x in read(run_folder / "metrics.jsonl") if x["kind"] == "step"]
             spent = [[x["step"], x["batch_global"], x["step_s"]] for x in lines]
-            found = vars(case) | {"what": "shaped", "rate": args.rate, "steps": spent}
+            line = vars(case) | {"what": "shaped", "rate": args.rate, "steps": spent}
             target = {"target": target_of(log, task, SEEDS), "load_average": load}
-            log.append(found | target | record_of(run_folder))
+            log.append(line | target | record_of(run_folder))
 
 
 def fitted(log: Log, task: str) -> StepTimes:
-    """The line through the medians of all rounds, relative errors counted.
+    """Fit t(B) to the median step times, minimizing the relative errors.
 
     Raises:
-        LookupError: nothing was timed.
+        LookupError: no steps were timed.
     """
     medians = timed(log, task)
     if not medians:
@@ -90,17 +88,17 @@ def fitted(log: Log, task: str) -> StepTimes:
 
 
 def timed(log: Log, task: str) -> dict[int, float]:
-    """Batch -> median seconds of a step, over all rounds."""
-    found: dict[int, list[float]] = {}
+    """Return the median step time at each batch size, over all rounds."""
+    medians: dict[int, list[float]] = {}
     for line in log.lines("times", task):
-        found.setdefault(line["batch"], []).append(statistics.median(line["step_s"]))
-    return {batch: statistics.median(found[batch]) for batch in sorted(found)}
+        medians.setdefault(line["batch"], []).append(statistics.median(line["step_s"]))
+    return {batch: statistics.median(medians[batch]) for batch in sorted(medians)}
 
 
 def timing_tree(task: str, size: int, steps: int) -> Tree:
-    """A short training with a fixed batch and no step size to speak of."""
-    found = Case("run", task, f"fixed {START}", SEEDS[0], 1e-6).tree()
-    return found | {
+    """Return the configuration of a short run at a fixed batch size and a tiny learning rate."""
+    config = Case("run", task, f"fixed {START}", SEEDS[0], 1e-6).tree()
+    return config | {
         "lr": {"base": 1e-6},
         "batch": {"kind": "fixed", "batch_global": size},
         "train": {"steps": steps + SKIPPED, "threads": 1},
@@ -110,7 +108,7 @@ def timing_tree(task: str, size: int, steps: int) -> Tree:
 
 
 def step_seconds(folder: Path, size: int) -> list[float]:
-    """Of every whole step but the first ones. A line tells the seconds of the step before it."""
+    """Return the times of all full steps after warm-up; each row has the previous step's time."""
     steps = [line for line in read(folder / "metrics.jsonl") if line["kind"] == "step"]
     return [
         following["step_s"]
@@ -119,27 +117,11 @@ def step_seconds(folder: Path, size: int) -> list[float]:
     ]
 
 
-@contextmanager
-def started(rate: str) -> Iterator[tuple[Cluster, Path]]:
-    """A cluster of RANKS nodes, and a folder that all of them see."""
-    from tests.cluster.cluster import Cluster
-
-    with tempfile.TemporaryDirectory(dir="/tmp") as name:
-        folder = Path(name)
-        with Cluster.up(RANKS, rate, shared=(folder,)) as cluster:
-            yield cluster, folder
-
-
 def train_there(cluster: Cluster, folder: Path, tree: Tree, name: str) -> Path:
-    """One training with a rank on each node; its run folder."""
+    """Train with one rank per node, and return the run directory."""
     config = folder / f"{name}.toml"
     config.write_text(to_toml(from_mapping(tree).run))
-    words = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", str(folder / name)]
-    cluster.run(
-        words,
-        ranks=RANKS,
-        per_node=1,
-        timeout_s=1800,
-        extra={"PYTHONPATH": ".", "OMP_NUM_THREADS": "1"},
-    )
+    argv = [sys.executable, "-m", "hpctrain", "train", str(config), "--out", str(folder / name)]
+    env = {"PYTHONPATH": ".", "OMP_NUM_THREADS": "1"}
+    cluster.run(argv, ranks=RANKS, per_node=1, timeout_s=1800, extra=env)
     return folder / name

@@ -1,4 +1,4 @@
-"""The record and the table of `benchmarks.convergence.batch_policies` from its log."""
+"""Build the result record and the tables of `batch_policies.py` from its log."""
 
 from __future__ import annotations
 
@@ -28,31 +28,31 @@ GOALS = {
     "AdaptDL": 1.0,
     "best fixed batch": 0.7,
 }
-"""How many times faster, the geometric mean over the tasks."""
+"""Target speedup over each baseline, as the geometric mean over the tasks."""
 
 
 def summarise(log: Log, tasks: Iterable[str]) -> Record:
-    """Per task the seconds of every method; over all tasks what the policy gains over others."""
-    found: Record = {"method": "alpha x steps + beta x samples to the target", "tasks": {}}
+    """Return every method's time on each task, and the goodput policy's overall speedups."""
+    record: Record = {"method": "alpha x steps + beta x samples to the target", "tasks": {}}
     for task in tasks:
-        found["tasks"][task] = of_task(log, task)
-    found["gains"] = {
+        record["tasks"][task] = of_task(log, task)
+    record["gains"] = {
         name: {
-            "each": {task: one["gains"].get(name) for task, one in found["tasks"].items()},
-            "mean": geometric(one["gains"].get(name) for one in found["tasks"].values()),
+            "each": {task: result["gains"].get(name) for task, result in record["tasks"].items()},
+            "mean": geometric(result["gains"].get(name) for result in record["tasks"].values()),
             "goal": goal,
         }
         for name, goal in GOALS.items()
     }
-    return found | {"machine": describe_machine()}
+    return record | {"machine": describe_machine()}
 
 
 def of_task(log: Log, task: str) -> Record:
-    """One task's part of the record."""
+    """Return one task's part of the result record."""
     defined, lr, times = TASKS[task], chosen_lr(log, task), fitted(log, task)
     target = target_of(log, task, SEEDS)
     medians = timed(log, task)
-    found: Record = {
+    record: Record = {
         "title": defined.title,
         "lr": lr,
         "epochs": defined.epochs,
@@ -65,40 +65,40 @@ def of_task(log: Log, task: str) -> Record:
         "methods": {},
     }
     for name, method in methods(defined).items():
-        what = "start" if name == FIXED_START else "run"
+        stage = "start" if name == FIXED_START else "run"
         lines = [
-            log.find(Case(what, task, name, seed, lr), times if method.timed else None, target)
+            log.find(Case(stage, task, name, seed, lr), times if method.timed else None, target)
             for seed in SEEDS
         ]
         ran = [line for line in lines if line is not None]
         if ran:
-            found["methods"][name] = {"family": method.family} | of_method(ran, target, times)
-    found["chosen"] = choices(found["methods"])
-    ours = found["methods"].get(OURS)
-    found["gains"] = {}
+            record["methods"][name] = {"family": method.family} | of_method(ran, target, times)
+    record["chosen"] = choices(record["methods"])
+    ours = record["methods"].get(OURS)
+    record["gains"] = {}
     if ours and all(ours["reached"]):  # else it has no time to the target
-        found["gains"] = {
-            name: found["methods"][chosen]["mean_s"] / ours["mean_s"]
-            for name, chosen in found["chosen"].items()
+        record["gains"] = {
+            name: record["methods"][chosen]["mean_s"] / ours["mean_s"]
+            for name, chosen in record["chosen"].items()
         }
-    found["final"] = compare_final(log, task, lr, times)
-    found["shaped"] = [on_the_cluster(line, times) for line in log.lines("shaped", task)[-1:]]
-    return found
+    record["final"] = compare_final(log, task, lr, times)
+    record["shaped"] = [on_the_cluster(line, times) for line in log.lines("shaped", task)[-1:]]
+    return record
 
 
 def line_at(times: StepTimes, batch: float) -> float:
-    """Seconds of a step."""
+    """Return the modelled step time at a batch size."""
     return times.fixed_s + times.per_sample_s * batch
 
 
 def of_method(lines: Sequence[Line], target: float, times: StepTimes) -> Record:
-    """Seconds to the target by seed; where it is not reached, those of the whole training."""
+    """Return a method's time to the target by seed; its total time if it missed the target."""
     rows = []
     for line in lines:
-        there = arrival(line["curve"], TASKS[line["task"]].span, target)
-        steps, samples = there or line["curve"][-1][:2]
+        reached = arrival(line["curve"], TASKS[line["task"]].span, target)
+        steps, samples = reached or line["curve"][-1][:2]
         seconds = times.fixed_s * steps + times.per_sample_s * samples
-        rows.append((seconds, steps, samples, there is not None))
+        rows.append((seconds, steps, samples, reached is not None))
     seconds_S, steps_S, samples_S, reached_S = (list(column) for column in zip(*rows, strict=True))
     return {
         "seeds": [line["seed"] for line in lines],
@@ -112,11 +112,11 @@ def of_method(lines: Sequence[Line], target: float, times: StepTimes) -> Record:
     }
 
 
-def choices(found: Record) -> dict[str, str]:
-    """Whom the policy is compared with, by what they stand for: the fastest of their kind.
+def choices(results: Record) -> dict[str, str]:
+    """Choose the fastest method of each family as the baseline for the comparison.
 
-    Methods that missed the target on some seed are chosen where there is no other: the seconds
-    they had are fewer than those they would need.
+    A method that missed the target on some seed is chosen only if there is no other, because its
+    time is a lower bound.
     """
     names = {"start batch": FIXED_START}
     families = {
@@ -125,23 +125,23 @@ def choices(found: Record) -> dict[str, str]:
         "DiveBatch, best period": "DiveBatch",
         "AdaptDL": "AdaptDL",
     }
-    for what, family in families.items():
-        mine = [n for n, one in found.items() if one["family"] == family and n not in PUBLISHED]
-        reached = [n for n in mine if all(found[n]["reached"])]
-        if mine:
-            names[what] = min(reached or mine, key=lambda name: found[name]["mean_s"])
-    return names | {name: name for name in PUBLISHED if name in found}
+    for baseline, family in families.items():
+        members = [n for n, r in results.items() if r["family"] == family and n not in PUBLISHED]
+        reached = [n for n in members if all(results[n]["reached"])]
+        if members:
+            names[baseline] = min(reached or members, key=lambda name: results[name]["mean_s"])
+    return names | {name: name for name in PUBLISHED if name in results}
 
 
 def geometric(values: Iterable[float | None]) -> float | None:
-    """Mean; None where a value is missing."""
+    """Return the geometric mean, or None if a value is missing."""
     listed = list(values)
-    given = [value for value in listed if value is not None]
-    return statistics.geometric_mean(given) if given and len(given) == len(listed) else None
+    present = [value for value in listed if value is not None]
+    return statistics.geometric_mean(present) if present and len(present) == len(listed) else None
 
 
 def compare_final(log: Log, task: str, lr: float, times: StepTimes) -> Record | None:
-    """Accuracy of the policy less that of the start batch, in points, paired by seed."""
+    """Return the policy's final accuracy minus the initial batch size's, paired by seed."""
     both = []
     for seed in range(5):
         pair = [
@@ -152,25 +152,25 @@ def compare_final(log: Log, task: str, lr: float, times: StepTimes) -> Record | 
             both.append([100 * line["curve"][-1][3] for line in pair if line])
     if len(both) < 2:
         return None
-    each = [ours - theirs for ours, theirs in both]
-    spread = stats.t.ppf(0.95, len(each) - 1) * statistics.stdev(each) / math.sqrt(len(each))
-    mean = statistics.fmean(each)
+    diffs = [ours - theirs for ours, theirs in both]
+    spread = stats.t.ppf(0.95, len(diffs) - 1) * statistics.stdev(diffs) / math.sqrt(len(diffs))
+    mean = statistics.fmean(diffs)
     accuracy = [statistics.fmean(column) for column in zip(*both, strict=True)]
     return {
         "goodput": accuracy[0],
         "start": accuracy[1],
-        "each": each,
+        "each": diffs,
         "mean": mean,
         "lower_95": mean - spread,
     }
 
 
 def on_the_cluster(line: Line, times: StepTimes) -> Record:
-    """A training that measured its own times: seconds to the target, and by the fitted line."""
-    there = arrival(line["curve"], TASKS[line["task"]].span, line["target"])
-    if there is None:
+    """Return a cluster run's measured time to the target, and the time that t(B) predicts."""
+    reached = arrival(line["curve"], TASKS[line["task"]].span, line["target"])
+    if reached is None:
         return {"reached": False}
-    steps, samples = there
+    steps, samples = reached
     spent = [second for _, _, second in line["steps"][1 : steps + 1]]
     return {
         "reached": True,
@@ -183,47 +183,51 @@ def on_the_cluster(line: Line, times: StepTimes) -> Record:
     }
 
 
-def at_least(one: Record, method: str) -> str:
-    """A mark for a gain over a method that has missed the target on some seed."""
-    reached = one["methods"].get(method, {}).get("reached", [True])
+def at_least(result: Record, method: str) -> str:
+    """Return "≥ " if the baseline missed the target on some seed, else ""."""
+    reached = result["methods"].get(method, {}).get("reached", [True])
     return "" if all(reached) else "≥ "
 
 
 def table(record: Record) -> str:
-    """Markdown."""
+    """Format the result record as Markdown tables."""
     tasks = record["tasks"]
     rows = [f"| goodput, times as fast as | {' | '.join(tasks)} | geometric mean | goal |"]
     rows.append("|---" * (len(tasks) + 3) + "|")
     for name, gain in record["gains"].items():
         cells = []
-        for task, one in tasks.items():
-            ratio, chosen = gain["each"].get(task), one["chosen"].get(name, "")
-            cells.append("" if ratio is None else f"{at_least(one, chosen)}{ratio:.2f} ({chosen})")
-        least = max((at_least(one, one["chosen"].get(name, "")) for one in tasks.values()), key=len)
+        for task, entry in tasks.items():
+            ratio, chosen = gain["each"].get(task), entry["chosen"].get(name, "")
+            cells.append(
+                "" if ratio is None else f"{at_least(entry, chosen)}{ratio:.2f} ({chosen})"
+            )
+        least = max(
+            (at_least(entry, entry["chosen"].get(name, "")) for entry in tasks.values()), key=len
+        )
         mean = "" if gain["mean"] is None else f"{least}{gain['mean']:.2f}"
         rows.append(f"| {name} | {' | '.join(cells)} | {mean} | {gain['goal']} |")
     texts = ["\n".join(rows)]
-    for task, one in tasks.items():
+    for task, entry in tasks.items():
         head = (
-            f"{task}: {one['title']}; lr {one['lr']:g} at the start batch, target loss "
-            f"{one['target']:.4f}; t(B) = {1e3 * one['alpha_s']:.2f} ms + "
-            f"{1e6 * one['beta_s']:.2f} us x B"
+            f"{task}: {entry['title']}; lr {entry['lr']:g} at the start batch, target loss "
+            f"{entry['target']:.4f}; t(B) = {1e3 * entry['alpha_s']:.2f} ms + "
+            f"{1e6 * entry['beta_s']:.2f} us x B"
         )
         lines = [head, "", "| | seconds | samples | steps |", "|---|---|---|---|"]
-        for name, found in one["methods"].items():
-            missed = "" if all(found["reached"]) else " (not reached)"
+        for name, method in entry["methods"].items():
+            missed = "" if all(method["reached"]) else " (not reached)"
             lines.append(
-                f"| {name} | {found['mean_s']:.2f}{missed} | "
-                f"{statistics.fmean(found['samples']):,.0f} | "
-                f"{statistics.fmean(found['steps']):,.0f} |"
+                f"| {name} | {method['mean_s']:.2f}{missed} | "
+                f"{statistics.fmean(method['samples']):,.0f} | "
+                f"{statistics.fmean(method['steps']):,.0f} |"
             )
-        if one["final"]:
-            final = one["final"]
+        if entry["final"]:
+            final = entry["final"]
             lines.append(
                 f"\nFinal accuracy {final['goodput']:.2f} %, start batch {final['start']:.2f} %: "
                 f"{final['mean']:+.2f} points, 95 % bound {final['lower_95']:+.2f}"
             )
-        for shaped in one["shaped"]:
+        for shaped in entry["shaped"]:
             if shaped["reached"]:
                 lines.append(
                     f"\nOn the cluster: {shaped['seconds']:.2f} s in {shaped['steps']} steps, "

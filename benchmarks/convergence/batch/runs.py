@@ -1,4 +1,4 @@
-"""What a training is, and the log of those that are finished: a JSON line each."""
+"""The definition of a benchmark run, and the JSON Lines log of finished runs."""
 
 from __future__ import annotations
 
@@ -28,18 +28,19 @@ from hpctrain.batch import StepTimes
 Line = dict[str, Any]
 
 BEYOND = 3.0
-"""A training that has not reached the target after so many budgets is given up."""
+"""Multiple of the sample budget after which a run that has not reached the target is stopped."""
 START_BEYOND = 1.5
-"""The same for the start batch, whose trainings are what the target is made of."""
+"""Multiple of the sample budget for runs at the initial batch size, which define the target."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """One training."""
+    """One training run of the benchmark. The field names are keys of the log."""
 
     what: str
-    """lr: one of the grid; start: of the start batch; run: of another method; final: of equal
-    length, with a falling step size."""
+    """The stage. lr: the learning rate grid; start: the initial batch size; run: another method;
+    final: runs of equal length with a decaying learning rate.
+    """
     task: str
     method: str
     seed: int
@@ -54,7 +55,7 @@ class Case:
         return methods(self.of_task)[self.method]
 
     def tree(self) -> Tree:
-        """Its configuration."""
+        """Return this run's hpctrain configuration as a nested dict."""
         task, method = self.of_task, self.of_method
         final = self.what == "final"
         epochs: float = task.epochs
@@ -73,74 +74,74 @@ class Case:
 
 
 class Log:
-    """Finished trainings and timings. A line is in use while its configuration is today's."""
+    """The log of finished runs and timings; a line is valid while its configuration is current."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def lines(self, what: str, task: str) -> list[Line]:
-        """Of one kind and task, oldest first."""
+        """Return the lines of one stage and task, oldest first."""
         if not self._path.exists():
             return []
         lines = map(json.loads, self._path.read_text().splitlines())
         return [line for line in lines if line["what"] == what and line["task"] == task]
 
     def append(self, line: Line) -> None:
-        """Write one line in one piece."""
+        """Append one line with a single write."""
         with open(self._path, "a") as file:
             file.write(json.dumps(line, separators=(",", ":")) + "\n")
 
     def find(self, case: Case, times: StepTimes | None = None, target: float = 0.0) -> Line | None:
-        """The newest training of a case, with these times and up to this target or beyond it."""
+        """Return the newest run of a case with these step times that went at least to `target`."""
         sign = fingerprint(case, times)
         for line in reversed(self.lines(case.what, case.task)):
-            whole = not line["target"]
+            ran_to_end = not line["target"]
             alike = line["target"] <= target and line.get("span") == case.of_task.span
-            if line["fingerprint"] == sign and (whole or alike):
+            if line["fingerprint"] == sign and (ran_to_end or alike):
                 return line
         return None
 
 
 def fingerprint(case: Case, times: StepTimes | None) -> str:
-    """Changes with the configuration, and with what the policy is told of the times."""
-    told = [f"{times.fixed_s:.3g}", f"{times.per_sample_s:.3g}"] if times else []
-    return f"{zlib.crc32(json.dumps([case.tree(), told], sort_keys=True).encode()):08x}"
+    """Return a hash of the configuration and of the step times given to the policy."""
+    times_key = [f"{times.fixed_s:.3g}", f"{times.per_sample_s:.3g}"] if times else []
+    return f"{zlib.crc32(json.dumps([case.tree(), times_key], sort_keys=True).encode()):08x}"
 
 
 def once(log: Log, case: Case, *, times: StepTimes | None = None, target: float = 0.0) -> Line:
-    """The training of a case: from the log, or made now."""
-    told = times if case.of_method.timed else None
-    found = log.find(case, told, target)
-    if found is None:
+    """Return a case's result from the log, or train and log it now."""
+    policy_times = times if case.of_method.timed else None
+    line = log.find(case, policy_times, target)
+    if line is None:
         ranks = case.of_method.ranks
         until = {"target": target, "span": case.of_task.span}
-        found = vars(case) | {"fingerprint": fingerprint(case, told)} | until
-        found |= train(case.tree(), ranks, times=told, **until)
-        log.append(found)
+        line = vars(case) | {"fingerprint": fingerprint(case, policy_times)} | until
+        line |= train(case.tree(), ranks, times=policy_times, **until)
+        log.append(line)
         print(
             f"{case.what} {case.task}: {case.method}, lr {case.lr:g}, seed {case.seed}: "
-            f"{found['curve'][-1]}, target {target:.4f}, {found['cpu_s']:.0f} s",
+            f"{line['curve'][-1]}, target {target:.4f}, {line['cpu_s']:.0f} s",
             file=sys.stderr,
             flush=True,
         )
-    return found
+    return line
 
 
 def loss_at_budget(line: Line) -> float:
-    """The level of the loss at the budget; inf where the training did not get so far."""
+    """Return the smoothed loss at the sample budget; inf if the run stopped before it."""
     task, curve = TASKS[line["task"]], line["curve"]
     within = [point for point in curve if point[1] <= task.budget]
     return level(within, task.span) if curve[-1][1] >= task.budget else math.inf
 
 
 def tuning(task: str) -> Iterator[Case]:
-    """The grid of step sizes at the start batch."""
+    """Yield the learning rate grid's runs at the initial batch size."""
     for lr in TASKS[task].lrs:
         yield Case("lr", task, FIXED_START, TUNING_SEED, lr)
 
 
 def chosen_lr(log: Log, task: str) -> float:
-    """The step size with the smallest loss at the budget.
+    """Return the learning rate with the lowest loss at the sample budget.
 
     Raises:
         LookupError: the grid has not been run.
@@ -154,7 +155,7 @@ def chosen_lr(log: Log, task: str) -> float:
 
 
 def target_of(log: Log, task: str, seeds: Sequence[int]) -> float:
-    """Mean over seeds of the start batch's loss at the budget.
+    """Return the initial batch size's loss at the sample budget, averaged over the seeds.
 
     Raises:
         LookupError: those trainings have not been run.

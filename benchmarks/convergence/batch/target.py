@@ -1,7 +1,7 @@
-"""When a training has arrived: a held-out loss, averaged over a span of samples.
+"""Decide when a run has reached its target: a validation loss averaged over a span of samples.
 
-With a constant step size the loss of single evaluations goes up and down, the more the larger the
-step; a single good one is no arrival. The span is equal for all batches, in samples.
+With a constant learning rate the loss fluctuates between evaluations, more so at larger rates, so a
+single good evaluation does not count. The span is the same number of samples for all batch sizes.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ import statistics
 from collections.abc import Sequence
 
 Point = Sequence[float]
-"""(step, samples, loss, ...) of an evaluation."""
+"""The (step, samples, loss, ...) of one evaluation."""
 
 FEWEST = 2
-"""Evaluations that a level is the mean of, at least."""
+"""Minimum number of evaluations in a smoothed loss."""
 
 
 def level(curve: Sequence[Point], span: float) -> float:
-    """Mean loss of the evaluations in the last `span` samples; inf where they are too few."""
+    """Return the mean loss of the evaluations in the last `span` samples; inf if too few."""
     if len(curve) < FEWEST:
         return float("inf")
     since = curve[-1][1] - span
@@ -27,7 +27,7 @@ def level(curve: Sequence[Point], span: float) -> float:
 
 
 def arrival(curve: Sequence[Point], span: float, target: float) -> tuple[int, int] | None:
-    """(steps, samples) at the first evaluation whose level is at most the target."""
+    """Return (steps, samples) of the first evaluation whose smoothed loss meets the target."""
     for stop in range(FEWEST, len(curve) + 1):
         if level(curve[:stop], span) <= target:
             return int(curve[stop - 1][0]), int(curve[stop - 1][1])

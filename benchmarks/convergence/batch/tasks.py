@@ -1,4 +1,4 @@
-"""The trainings and the methods that `benchmarks.convergence.batch_policies` compares."""
+"""The training tasks and the batch size methods that `batch_policies.py` compares."""
 
 from __future__ import annotations
 
@@ -10,46 +10,46 @@ Tree = dict[str, Any]
 
 RANKS = 4
 START = 8 * RANKS
-"""The start batch: 8 samples per rank; step sizes are chosen at it."""
+"""Initial batch size, 8 samples per rank; learning rates are tuned at it."""
 CAP = 4096
-"""No method takes a larger batch."""
+"""Maximum batch size of every method."""
 SEEDS = (0, 1, 2)
 TUNING_SEED = 7
-"""Step sizes are chosen on it, and it is not compared."""
+"""Seed for tuning learning rates, which the comparison does not use."""
 
 
 @dataclass(frozen=True)
 class Task:
-    """One training up to a target."""
+    """A model and dataset to train to a target loss."""
 
     title: str
     tables: Tree
     """An hpctrain configuration without seed, [lr] and [batch]."""
     samples_per_epoch: int
     epochs: int
-    """The sample budget: what the start batch has reached by then is the target."""
+    """The sample budget; the target is the loss that the initial batch size reaches by then."""
     every_epochs: float
-    """Between two evaluations."""
+    """Number of epochs between two evaluations."""
     lrs: tuple[float, ...]
-    """The grid for the start batch; the step size of other batches is in proportion."""
+    """Learning rate grid at the initial batch size; other batch sizes scale it linearly."""
     sizes: tuple[int, ...]
-    """The sweep over fixed batches, START among them."""
+    """Fixed batch sizes of the sweep, including START."""
     final: Tree = field(default_factory=dict)
-    """Tables that differ in the trainings whose final accuracy is compared."""
+    """Configuration sections that differ in the runs whose final accuracy is compared."""
 
     @property
     def budget(self) -> int:
-        """In samples."""
+        """The training budget in samples."""
         return self.epochs * self.samples_per_epoch
 
     @property
     def span(self) -> float:
-        """Samples over which losses are averaged."""
+        """Number of samples over which validation losses are averaged."""
         return WINDOW * self.every_epochs * self.samples_per_epoch
 
 
 WINDOW = 5
-"""Evaluations apart: the span of samples over which losses are averaged."""
+"""Number of evaluation intervals over which validation losses are averaged."""
 SWEEP = (16, 32, 64, 128, 256, 512, 1024, 2048, 4096)
 
 CONVEX = {
@@ -70,16 +70,13 @@ NONCONVEX = {
     "noise": 0.055,  # flips 10 % of the teacher's labels
 }
 MORE = {"n_test": 50_000}
-"""Final accuracies: chance in 5,000 samples is about as large as what is to be seen."""
+"""A larger test set for final accuracies: with 5,000 samples the noise is as large as the effect.
+"""
 
 TASKS = {
     "convex": Task(
         title="logistic regression, n = 20,000, d = 512, label noise 0.1; SGD",
-        tables={
-            "data": CONVEX,
-            "model": {"kind": "logistic"},
-            "optimiser": {"kind": "sgd"},
-        },
+        tables={"data": CONVEX, "model": {"kind": "logistic"}, "optimiser": {"kind": "sgd"}},
         samples_per_epoch=20_000,
         epochs=10,
         every_epochs=0.1,
@@ -113,12 +110,7 @@ TASKS = {
                 "limit_test": 1_000,
             },
             "model": {"kind": "cnn", "channels": [32, 64], "hidden": 128},
-            "optimiser": {
-                "kind": "sgd",
-                "momentum": 0.9,
-                "nesterov": True,
-                "weight_decay": 5e-4,
-            },
+            "optimiser": {"kind": "sgd", "momentum": 0.9, "nesterov": True, "weight_decay": 5e-4},
         },
         samples_per_epoch=8_000,
         epochs=5,
@@ -150,23 +142,23 @@ TASKS = {
 
 @dataclass(frozen=True)
 class Method:
-    """One way to choose the batch."""
+    """One method of choosing the batch size."""
 
     family: str
     """fixed, AdaBatch, DiveBatch, AdaptDL or goodput."""
     batch: Tree
-    """The table [batch]."""
+    """The [batch] configuration section."""
     lr: Mapping[str, Any] = field(default_factory=lambda: LINEAR)
-    """The table [lr] without its base."""
+    """The [lr] configuration section, without `base`."""
 
     @property
     def ranks(self) -> int:
-        """As many as it takes: one where a step depends on nothing but its whole batch."""
+        """Number of ranks to simulate; one if a step depends only on its global batch."""
         return 1 if self.batch["kind"] in ("fixed", "adabatch") else RANKS
 
     @property
     def timed(self) -> bool:
-        """Whether its decisions depend on the times of steps."""
+        """True if the method's decisions depend on step times."""
         return self.family in ("AdaptDL", "goodput")
 
 
@@ -175,30 +167,30 @@ FIXED_START = f"fixed {START}"
 
 
 def growing(kind: str, ranks: int = RANKS, **keys: Any) -> Tree:
-    """A table [batch] that begins at START. Every share goes in one pass, as with fixed batches."""
+    """Return a [batch] section that starts at START and needs no gradient accumulation."""
     bounds = {"batch_global": START, "batch_max": CAP, "micro_batch": CAP // ranks}
     return {"kind": kind} | bounds | keys
 
 
 def methods(task: Task) -> dict[str, Method]:
-    """Everything that is compared on a task."""
-    found = {
+    """Return all methods that are compared on a task, by name."""
+    by_name = {
         f"fixed {size}": Method("fixed", {"kind": "fixed", "batch_global": size})
         for size in task.sizes
     }
     for parts in (20, 10, 5):
         period = task.epochs / parts
         batch = growing("adabatch", 1, every_epochs=period, lr_factor=1.0)
-        found[f"AdaBatch, {parts} periods"] = Method("AdaBatch", batch)
+        by_name[f"AdaBatch, {parts} periods"] = Method("AdaBatch", batch)
     batch = growing("adabatch", 1, every_epochs=task.epochs / 10)
-    found["AdaBatch as published"] = Method("AdaBatch", batch, {"kind": "none"})
+    by_name["AdaBatch as published"] = Method("AdaBatch", batch, {"kind": "none"})
     for epochs in (1, 2, 3):
         batch = growing("divebatch", resize_every=epochs, delta=0.1)
-        found[f"DiveBatch, every {epochs}"] = Method("DiveBatch", batch)
+        by_name[f"DiveBatch, every {epochs}"] = Method("DiveBatch", batch)
     batch = growing("divebatch", resize_every=1, delta=0.1)
-    found["DiveBatch as published"] = Method("DiveBatch", batch, {"kind": "none"})
-    # It measures at every step, and scales the step size itself.
+    by_name["DiveBatch as published"] = Method("DiveBatch", batch, {"kind": "none"})
+    # It measures at every step, and scales the learning rate itself.
     batch = growing("benchmarks.convergence.batch.adaptdl:AdaptDL", measure="on", check_every=1)
-    found["AdaptDL"] = Method("AdaptDL", batch, {"kind": "none"})
-    found["goodput"] = Method("goodput", growing("goodput"))
-    return found
+    by_name["AdaptDL"] = Method("AdaptDL", batch, {"kind": "none"})
+    by_name["goodput"] = Method("goodput", growing("goodput"))
+    return by_name

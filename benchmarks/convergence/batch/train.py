@@ -1,4 +1,4 @@
-"""One training of hpctrain with its ranks as threads of this process, up to a target."""
+"""Train hpctrain to a target loss, with its ranks as threads of this process."""
 
 from __future__ import annotations
 
@@ -28,8 +28,7 @@ Tree = dict[str, Any]
 
 @dataclass
 class Arrival:
-    """In place of a run's requests to stop: stops it at the target, and where an evaluation is
-    HOPELESS times the first one."""
+    """Replaces a run's stop request: stops at the target, or at HOPELESS times the first loss."""
 
     session: Session
     target: float
@@ -40,15 +39,18 @@ class Arrival:
     HOPELESS: ClassVar[float] = 100.0
 
     def poll(self, save_s: float, late: int = 0) -> int:
-        """The reason to stop, as `signals.StopRequest.poll`. Local, equal on all ranks."""
+        """Return the stop reason, like `signals.StopRequest.poll`.
+
+        Local, identical on all ranks.
+        """
         clock, results = self.session.clock, self.session.results
         if not results or results is self._latest:
             return signals.NONE
         self._latest = results
         self._curve.append((clock.step, clock.samples, results["loss"]))
-        lost = not results["loss"] <= self.HOPELESS * self._curve[0][2]
-        there = level(self._curve, self.span) <= self.target
-        return signals.STOP_FILE if there or lost else signals.NONE
+        diverged = not results["loss"] <= self.HOPELESS * self._curve[0][2]
+        reached = level(self._curve, self.span) <= self.target
+        return signals.STOP_FILE if reached or diverged else signals.NONE
 
 
 def train(
@@ -59,18 +61,18 @@ def train(
     target: float = 0.0,
     span: float = 0.0,
 ) -> dict[str, Any]:
-    """One training; what its record says.
+    """Run one training and return its results.
 
     Args:
-        tree: The configuration.
-        ranks: Threads, which compute one after the other.
-        times: What a policy is told of the times of steps, in place of the threads' own.
-        target: Held-out loss at which it ends.
-        span: Samples over which the loss is averaged for that.
+        tree: The configuration as a nested dict.
+        ranks: Number of threads, which take turns computing.
+        times: Step times to give to the policy in place of the threads' own.
+        target: Validation loss at which the run stops.
+        span: Number of samples over which that loss is averaged.
 
     Returns:
         curve: (step, samples, loss, accuracy) of every evaluation; plan: the policy's decisions
-        that changed the batch; diverged.
+        that changed the batch size; diverged.
     """
     began = time.process_time()
     loaded = from_mapping(tree | {"data": {"prefetch": 0} | tree["data"]})
@@ -86,9 +88,9 @@ def train(
             if not isinstance(error.__cause__, NonFinite):
                 raise
             diverged = True
-        found = record_of(folder)
+        result = record_of(folder)
     cpu_s = round(time.process_time() - began, 1)
-    return found | {"diverged": diverged, "cpu_s": cpu_s}
+    return result | {"diverged": diverged, "cpu_s": cpu_s}
 
 
 def one_rank(
@@ -99,7 +101,7 @@ def one_rank(
     target: float,
     span: float,
 ) -> None:
-    """Collective. What a rank does."""
+    """Run the training on one rank. Collective."""
     with open_session(loaded, World(comm), Options(out=folder)) as session:
         session.keeper.stop = Arrival(session, target, span)  # type: ignore[assignment]
         if times is not None:
@@ -108,9 +110,9 @@ def one_rank(
 
 
 def record_of(folder: Path) -> dict[str, Any]:
-    """The curve of a run folder, and the decisions that changed the batch, without their numbers.
+    """Read a run directory's validation curve and batch size changes, in compact form.
 
-    Both are what a log keeps of hundreds of trainings, so losses have six digits.
+    The log keeps these for hundreds of runs, so losses are rounded to six digits.
     """
     lines = [line for line in read(folder / "metrics.jsonl") if line["kind"] == "eval"]
     curve = [[x["step"], x["samples"], x["loss"], x["accuracy"]] for x in lines]
@@ -123,15 +125,15 @@ def record_of(folder: Path) -> dict[str, Any]:
 
 
 def rounded(point: Sequence[float]) -> list[float]:
-    """(step, samples, loss, accuracy)."""
+    """Round the loss and the accuracy of a (step, samples, loss, accuracy) point."""
     step, samples, loss, accuracy = point
     return [step, samples, float(f"{loss:.6g}"), float(f"{accuracy:.4g}")]
 
 
 def changes(plan: Iterable[Tree]) -> list[Tree]:
-    """Where the batch is another one than before."""
-    found: list[Tree] = []
+    """Return the entries of a batch plan at which the batch size changes."""
+    entries: list[Tree] = []
     for decision in plan:
-        if not found or found[-1]["batch_global"] != decision["batch_global"]:
-            found.append({name: decision[name] for name in ("step", "samples", "batch_global")})
-    return found
+        if not entries or entries[-1]["batch_global"] != decision["batch_global"]:
+            entries.append({name: decision[name] for name in ("step", "samples", "batch_global")})
+    return entries

@@ -1,1 +1,1 @@
-"""What hpctrain's exchanges are measured against: scripts as their users write them."""
+"""The baseline systems (DDP, Horovod, torchft) and the harness of `time_to_target.py`."""

@@ -1,10 +1,10 @@
-"""Systems compared at one loss that is chosen afterwards: steps and seconds to it, the last loss.
+"""Compare systems at a common loss chosen afterwards: steps and time to it, and the final loss.
 
-    time = steps to the loss x seconds of a step
+    time = steps to the loss x seconds per step
 
-The step is interpolated between two evaluations. Steps are compared as ratios to those of dense,
-losses as differences, pair by pair of equal seeds; intervals are two-sided, 95 %, by Student's t,
-for ratios on their logarithms.
+The step is interpolated between two evaluations. Steps are compared as ratios to the dense baseline
+and losses as differences, paired by seed. Intervals are two-sided 95 % Student's t intervals; for
+ratios they are computed on the logarithms.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ from benchmarks.machine import describe_machine
 Summary = dict[str, Any]
 Curve = Sequence[Sequence[float]]
 WARM = 12
-"""Steps of a timing that do not count: in the first ones buckets form and methods begin."""
+"""Number of warm-up steps excluded from a timing, in which buckets form and methods start."""
 AT = 0.75
-"""Part of dense's steps after which its mean loss is the common one, unless another is given."""
+"""Fraction of the dense baseline's steps at which its mean loss is the default common loss."""
 
 
 def reached_at(curve: Curve, loss: float) -> float | None:
-    """The step at which a loss was reached, and held at the next evaluation, if there is one.
+    """Return the interpolated step at which a loss is reached and held at the next evaluation.
 
     Args:
-        curve: (step, loss, ...) of each evaluation.
-        loss: At most.
+        curve: The (step, loss, ...) of each evaluation.
+        loss: The loss to reach.
     """
-    for number, (step, found, *_) in enumerate(curve):
+    for number, (step, lower, *_) in enumerate(curve):
         if any(point[1] > loss for point in curve[number : number + 2]):
             continue
         if number == 0:
             return float(step)
         earlier, higher = curve[number - 1][:2]
-        return float(earlier + (step - earlier) * (higher - loss) / (higher - found))
+        return float(earlier + (step - earlier) * (higher - loss) / (higher - lower))
     return None
 
 
 def interval(numbers: Sequence[float]) -> Summary:
-    """Mean and its 95 % interval; the ends are None for fewer than two numbers."""
+    """Return the mean with its 95 % interval; the ends are None for fewer than two numbers."""
     mean = statistics.fmean(numbers)
     if len(numbers) < 2:
         return {"mean": mean, "low": None, "high": None}
@@ -57,39 +57,39 @@ def interval(numbers: Sequence[float]) -> Summary:
 
 
 def against(ours: Mapping[int, Curve], dense: Mapping[int, Curve], loss: float) -> Summary:
-    """Steps over those of dense, and the last loss less that of dense, in pairs of equal seeds.
+    """Return the ratio of steps and the difference of final losses to dense, paired by seed.
 
     Args:
         ours: A system's curves by seed.
-        dense: Those of dense.
-        loss: The common one. A pair in which one never reached it has no ratio, and then there is
-            none at all: the others would flatter.
+        dense: The dense baseline's curves by seed.
+        loss: The common loss. If any run misses it no ratio is reported, since the remaining
+            pairs would be biased.
     """
     seeds = sorted(ours.keys() & dense.keys())
     if not seeds:
         return {}
     ends = [ours[seed][-1][1] - dense[seed][-1][1] for seed in seeds]
-    found: Summary = {"seeds": seeds, "last_less_dense": interval(ends)}
+    summary: Summary = {"seeds": seeds, "last_less_dense": interval(ends)}
     steps = [(reached_at(ours[seed], loss), reached_at(dense[seed], loss)) for seed in seeds]
     logs = [math.log(a / b) for a, b in steps if a is not None and b is not None]
     if len(logs) == len(seeds):
         ratio = interval(logs).items()
-        found["over_dense"] = {k: None if x is None else math.exp(x) for k, x in ratio}
-    return found
+        summary["over_dense"] = {k: None if x is None else math.exp(x) for k, x in ratio}
+    return summary
 
 
 def step_seconds(lines: Sequence[Line], every: int) -> float:
-    """Median over whole rounds of `every` steps of their mean."""
+    """Return the median, over whole rounds of `every` steps, of the mean step time."""
     rounds = []
     for line in lines:
-        each = line["step_s"][-(line["steps"] - WARM) :]
-        for stop in range(len(each), every - 1, -every):
-            rounds.append(statistics.fmean(each[stop - every : stop]))
+        times = line["step_s"][-(line["steps"] - WARM) :]
+        for stop in range(len(times), every - 1, -every):
+            rounds.append(statistics.fmean(times[stop - every : stop]))
     return statistics.median(rounds)
 
 
 def summarise(progress: Progress, loss: float | None = None) -> Summary:
-    """What the log has of a plan, at a common loss.
+    """Summarize the logged runs of a plan at a common loss.
 
     Raises:
         ValueError: dense was not trained yet, and no loss is given.
@@ -103,32 +103,32 @@ def summarise(progress: Progress, loss: float | None = None) -> Summary:
         if not dense:
             raise ValueError(f"no training of {plan.dense} is in the log, and no loss was given")
         loss = statistics.fmean(curve[int(AT * len(curve)) - 1][1] for curve in dense.values())
-    found: Summary = {"task": plan.task, "title": TASKS[plan.task].title, "loss": loss}
-    found |= {"dense": plan.dense, "refused": progress.refused, "systems": {}}
+    summary: Summary = {"task": plan.task, "title": TASKS[plan.task].title, "loss": loss}
+    summary |= {"dense": plan.dense, "refused": progress.refused, "systems": {}}
     for name in progress.systems:
         counted = plan.dense if name == ALONE_FOR_EVER else SYSTEMS[name].steps_of or name
-        mine = {seed: curve for seed, curve in curves[counted].items() if seed in plan.seeds}
-        system: Summary = {"steps_of": counted, "lr": progress.best_lr(counted) if mine else None}
+        runs = {seed: curve for seed, curve in curves[counted].items() if seed in plan.seeds}
+        system: Summary = {"steps_of": counted, "lr": progress.best_lr(counted) if runs else None}
         system["tried"] = {
             f"{lr:g}": "diverged" if last == math.inf else last
             for lr, last in progress.tried(counted).items()
         }
-        system["reached"] = {seed: reached_at(curve, loss) for seed, curve in mine.items()}
-        system |= against(mine, dense, loss)
+        system["reached"] = {seed: reached_at(curve, loss) for seed, curve in runs.items()}
+        system |= against(runs, dense, loss)
         system["links"] = {rate: _timed(progress, name, rate) for rate in plan.rates}
-        found["systems"][name] = system
+        summary["systems"][name] = system
     again = zip(plan.seeds, progress.other_seeds(), strict=True)
     others = {
         seed: curves[plan.dense][other] for seed, other in again if other in curves[plan.dense]
     }
-    found["dense_again"] = against(others, dense, loss)
-    _add_times(found)
-    found["machine"] = describe_machine()
-    return found
+    summary["dense_again"] = against(others, dense, loss)
+    _add_times(summary)
+    summary["machine"] = describe_machine()
+    return summary
 
 
 def _curves(progress: Progress, name: str) -> dict[int, Curve]:
-    """By seed, at the best step size so far."""
+    """Return a system's curves by seed, at its best learning rate so far."""
     lr = progress.best_lr(name)
     if lr is None:
         return {}
@@ -153,18 +153,21 @@ def _timed(progress: Progress, name: str, rate: str) -> Summary:
 
 
 def _megabytes(line: Line, every: int) -> float:
-    """That a node sends per step, as counted on its link; of hpctrain's replicas as they state it,
-    because their evaluation at the end sends as much as a meeting."""
+    """Return the MB that a node sends per step, as counted on its link.
+
+    For hpctrain's local SGD its own count is used, because the final evaluation sends as much as a
+    synchronization round.
+    """
     if "sync" in SYSTEMS[line["system"]].tables and "stated_bytes" in line:
         nodes = line["ranks"] // line["per_node"]
-        return float(line["stated_bytes"][-1]) / nodes / 1e6  # the last line is of 32 steps
-    whole = max(1, (len(line["link_bytes"]) - WARM) // every)
-    return statistics.fmean(line["link_bytes"][-every * whole :]) / 1e6
+        return float(line["stated_bytes"][-1]) / nodes / 1e6  # the last row covers 32 steps
+    rounds = max(1, (len(line["link_bytes"]) - WARM) // every)
+    return statistics.fmean(line["link_bytes"][-every * rounds :]) / 1e6
 
 
-def _add_times(found: Summary) -> None:
-    """Seconds to the loss on each link; first steps that send all take as long as dense's."""
-    systems = found["systems"]
+def _add_times(summary: Summary) -> None:
+    """Add the time to the loss on each link; initial dense steps take the dense step time."""
+    systems = summary["systems"]
     for name, system in systems.items():
         reached = list(system["reached"].values())
         if not reached or None in reached:
@@ -172,14 +175,14 @@ def _add_times(found: Summary) -> None:
         system["steps"] = statistics.fmean(reached)
         first = min(SYSTEMS[name].dense_steps, system["steps"])
         for rate, link in system["links"].items():
-            whole = systems.get(found["dense"], {"links": {}})["links"].get(rate, {})
-            if link and (whole or not first):
-                begun = first * whole["step_s"] if first else 0.0
+            dense_link = systems.get(summary["dense"], {"links": {}})["links"].get(rate, {})
+            if link and (dense_link or not first):
+                begun = first * dense_link["step_s"] if first else 0.0
                 link["time_s"] = begun + (system["steps"] - first) * link["step_s"]
 
 
 def table(record: Summary) -> str:
-    """Markdown: a row for each system, two columns for each link."""
+    """Format the record as Markdown, with a row per system and two columns per link."""
     systems = record["systems"]
     rates = list(next(iter(systems.values()))["links"])
     fastest = {rate: _fastest(systems, rate) for rate in rates}
@@ -201,7 +204,7 @@ def table(record: Summary) -> str:
 
 
 def _fastest(systems: Summary, rate: str) -> float | None:
-    """Of hpctrain's own."""
+    """Return the shortest time among hpctrain's systems on this link."""
     links = {name: system["links"][rate] for name, system in systems.items()}
     ours = (n for n in links if SYSTEMS[n].family == "hpctrain" and n != ALONE_FOR_EVER)
     return min((links[n]["time_s"] for n in ours if "time_s" in links[n]), default=None)
@@ -214,7 +217,7 @@ def _time(link: Summary, fastest: float | None) -> str:
 
 
 def _compared(system: Summary) -> list[str]:
-    """lr, steps, their ratio and the difference of losses."""
+    """Return the cells for the learning rate, the steps, their ratio and the loss difference."""
     lr = f"{system['lr']:g}" if system.get("lr") else ""
     steps = f"{system['steps']:,.0f}" if "steps" in system else ""
     if "steps" not in system and system.get("reached"):
@@ -223,9 +226,9 @@ def _compared(system: Summary) -> list[str]:
     return [lr, steps, _with_ends(ratio, ".3f"), _with_ends(less, "+.4f")]
 
 
-def _with_ends(found: Summary | None, form: str) -> str:
-    if not found:
+def _with_ends(summary: Summary | None, form: str) -> str:
+    if not summary:
         return ""
-    if found["low"] is None:
-        return f"{found['mean']:{form}}"
-    return f"{found['mean']:{form}} ({found['low']:{form}} to {found['high']:{form}})"
+    if summary["low"] is None:
+        return f"{summary['mean']:{form}}"
+    return f"{summary['mean']:{form}} ({summary['low']:{form}} to {summary['high']:{form}})"

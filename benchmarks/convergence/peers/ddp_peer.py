@@ -1,9 +1,9 @@
-"""PyTorch DistributedDataParallel over Gloo with the hooks that torch brings, as their pages say.
+"""Baseline: PyTorch DistributedDataParallel over Gloo, with torch's own communication hooks.
 
-Dense in float32 or float16; PowerSGD; local SGD, which averages parameters in place of gradients.
+It runs dense in float32 or float16, PowerSGD, or local SGD, each as torch's documentation shows.
 
-One bucket with PowerSGD: its chained collectives start in another order on each rank where there
-are more, and Gloo then mixes them up.
+PowerSGD uses a single bucket. With more, its chained collectives start in a different order on each
+rank, and Gloo mismatches them.
 
 Source: T. Vogels, S. P. Karimireddy, M. Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression
 for Distributed Optimization", 2019, arXiv 1905.13727; T. Lin et al., "Don't Use Large Mini-Batches,
@@ -31,7 +31,7 @@ from benchmarks.convergence.peers.workload import Workload, arguments
 def parallel(
     model: torch.nn.Module, optimizer: torch.optim.Optimizer, args: argparse.Namespace
 ) -> tuple[DistributedDataParallel, torch.optim.Optimizer]:
-    """Collective. The model and its optimizer with the exchange that `args` ask for."""
+    """Wrap the model and the optimizer for the gradient exchange that `args` select. Collective."""
     if args.powersgd:
         dist._DEFAULT_FIRST_BUCKET_BYTES = 1 << 30
         wrapped = DistributedDataParallel(model, bucket_cap_mb=1024)
@@ -53,28 +53,34 @@ def parallel(
     return wrapped, optimizer
 
 
+def init_gloo(args: argparse.Namespace) -> tuple[int, int]:
+    """Create the Gloo process group under mpirun, and return (rank, world size). Collective."""
+    rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
+    size = int(os.environ["OMPI_COMM_WORLD_SIZE"])
+    url = f"tcp://{args.address}:{args.port}"
+    dist.init_process_group("gloo", init_method=url, rank=rank, world_size=size)
+    return rank, size
+
+
+def allreduce_sum(numbers: Tensor) -> Tensor:
+    """Sum a tensor over all ranks in place, and return it. Collective."""
+    dist.all_reduce(numbers)
+    return numbers
+
+
 def main() -> None:
     args = arguments(
         powersgd={"type": int, "default": 0, "help": "rank of the approximation; 0: dense"},
         local_sgd={"type": int, "default": 0, "help": "average parameters every so many steps"},
-        dense_steps={"type": int, "default": 10, "help": "before either of them begins"},
-        float16={"action": "store_true", "help": "gradients travel in float16"},
+        dense_steps={"type": int, "default": 10, "help": "dense steps before either starts"},
+        float16={"action": "store_true", "help": "send gradients in float16"},
         bucket_mib={"type": float, "default": None, "help": "by default torch's own, 25"},
-        address={"default": "127.0.0.1", "help": "of the first rank's node"},
+        address={"default": "127.0.0.1", "help": "address of rank 0's node"},
         port={"type": int, "default": 29512},
     )
-    rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
-    size = int(os.environ["OMPI_COMM_WORLD_SIZE"])
-    where = f"tcp://{args.address}:{args.port}"
-    dist.init_process_group("gloo", init_method=where, rank=rank, world_size=size)
-    work = Workload(args, rank, size)
+    work = Workload(args, *init_gloo(args))
     model, optimizer = parallel(work.model, work.optimizer(), args)
-
-    def total(numbers: Tensor) -> Tensor:
-        dist.all_reduce(numbers)
-        return numbers
-
-    for inputs, targets in work.steps(optimizer, total, replicas=args.local_sgd > 0):
+    for inputs, targets in work.steps(optimizer, allreduce_sum, replicas=args.local_sgd > 0):
         optimizer.zero_grad()
         work.loss(model(inputs), targets).backward()
         work.clip()

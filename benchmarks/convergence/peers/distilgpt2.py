@@ -1,8 +1,8 @@
-"""Fine-tuning distilgpt2 (82M parameters) on novels, as a configuration's own data and model.
+"""Custom dataset and model for fine-tuning distilgpt2 (82M parameters) on novels.
 
 Needs `pip install transformers`, which fetches the weights from huggingface.co. The text is that of
-`gpt-adamw`: the first million characters of what it trains on, the first 100,000 of what it holds
-out, in GPT-2's tokens. Without dropout, so that two runs differ by their exchange alone.
+`gpt-adamw`: the first million training characters and the first 100,000 validation characters, in
+GPT-2's tokens. Dropout is off, so that two runs differ only by their gradient exchange.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ NAME = "distilbert/distilgpt2"
 
 @cache
 def data(context: int) -> tuple[TensorDataset, TensorDataset]:
-    """Windows of so many tokens, each with the tokens that follow; to train on and held out."""
+    """Return the training and validation sets: windows of `context` tokens and their targets."""
     return _windows("train", 1_000_000, context), _windows("valid", 100_000, context)
 
 
@@ -41,7 +41,7 @@ def _windows(split: str, characters: int, context: int) -> TensorDataset:
 
 
 class Logits(nn.Module):
-    """The model alone: (B, T) tokens to (B, T, 50257)."""
+    """Wraps distilgpt2 to map (B, T) tokens to (B, T, 50257) logits."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,5 +56,5 @@ class Logits(nn.Module):
 
 
 def model(spec: Spec) -> Logits:
-    """The pretrained weights."""
+    """Return distilgpt2 with its pretrained weights."""
     return Logits()

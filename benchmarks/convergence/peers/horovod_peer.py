@@ -1,6 +1,6 @@
-"""Plain Horovod: `hvd.DistributedOptimizer` around torch's SGD, as its users write it.
+"""Baseline: plain Horovod, with `hvd.DistributedOptimizer` around a torch optimizer.
 
-With one rank it computes the whole batch: the arithmetic of a dense float32 sum, up to rounding.
+With one rank it processes the global batch, which equals a dense float32 all-reduce up to rounding.
 """
 
 from __future__ import annotations

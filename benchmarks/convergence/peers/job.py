@@ -1,4 +1,4 @@
-"""Starts one training of one system, on this host or on a virtual cluster, and reads its record."""
+"""Run one training of one system, on this host or a virtual cluster, and read its results."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ NON_FINITE = "is inf or NaN on rank(s)"
 SETTLED_AT = 20
 """hpctrain's link bytes are counted from about this step on."""
 TIMED_DENSE_STEPS = 10
-"""With which a peer begins in timings, where its method sends whole gradients at first."""
+"""Number of initial dense steps in a timing, for baselines whose method starts uncompressed."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """What to train, and how far."""
+    """One training run: task, system, learning rate, seed and layout. The fields are log keys."""
 
     task: str
     system: str
@@ -46,13 +46,13 @@ class Job:
     per_node: int = 1
     """Ranks on each node."""
     steps: int | None = None
-    """At most; None: the task's own."""
+    """Maximum number of steps; None for the task's default."""
     evaluate: bool = True
-    """Every so many steps as the task says, else only at the end."""
+    """Evaluate at the task's interval; otherwise only at the end."""
     to_target: bool = True
-    """Stop once the task's target, if it has one, was held twice in a row."""
+    """Stop once the task's target, if it has one, is met twice in a row."""
     schedule: str = "constant"
-    """Of the step size; see `hpctrain.batch.lr_schedule`."""
+    """Learning rate schedule; see `hpctrain.batch.lr_schedule`."""
 
     @property
     def of_task(self) -> Task:
@@ -64,24 +64,24 @@ class Job:
 
     @property
     def target(self) -> Target | None:
-        """Where to stop; None: at the last step."""
+        """The target at which the run stops; None to run to the last step."""
         return self.of_task.target if self.to_target else None
 
     def tree(self) -> Tree:
-        """The configuration; a peer's script reads the same one as hpctrain."""
+        """Return the configuration as a nested dict; baseline scripts read the same one."""
         tree = merged(self.of_task.tables, self.of_system.tables)
-        own: Tree = {"seed": self.seed, "lr": {"base": self.lr}, "checkpoint": {"at_end": False}}
+        top: Tree = {"seed": self.seed, "lr": {"base": self.lr}, "checkpoint": {"at_end": False}}
         if self.schedule != "constant":
-            own["lr"]["schedule"] = self.schedule
-        own["record"] = {"every_steps": 25 if self.evaluate else 1, "progress": "none"}
+            top["lr"]["schedule"] = self.schedule
+        top["record"] = {"every_steps": 25 if self.evaluate else 1, "progress": "none"}
         if self.steps is not None:
-            own["train"] = {"steps": self.steps}
+            top["train"] = {"steps": self.steps}
         if not self.evaluate:
             tree["evaluate"].pop("every_steps", None)
-        return merged(tree, own)
+        return merged(tree, top)
 
     def fingerprint(self) -> str:
-        """Changes when the definitions of the task or the system change."""
+        """Return a hash that changes when the task's or the system's definition changes."""
         system = self.of_system
         parts = [self.tree(), system.options, dict(system.environment)]
         parts += [system.dense_steps] * (system.dense_steps > 0)
@@ -89,28 +89,28 @@ class Job:
 
 
 def merged(tree: Mapping[str, Any], over: Mapping[str, Any]) -> Tree:
-    """A copy of `tree` with `over` laid on top; another `kind` replaces a whole table."""
-    found = {k: dict(v) if isinstance(v, Mapping) else v for k, v in tree.items()}
+    """Return a copy of `tree` updated with `over`; a different `kind` replaces a whole section."""
+    result = {k: dict(v) if isinstance(v, Mapping) else v for k, v in tree.items()}
     for key, value in over.items():
-        same = isinstance(value, Mapping) and isinstance(found.get(key), Mapping)
-        if same and value.get("kind", found[key].get("kind")) == found[key].get("kind"):
-            found[key] = merged(found[key], value)
+        same = isinstance(value, Mapping) and isinstance(result.get(key), Mapping)
+        if same and value.get("kind", result[key].get("kind")) == result[key].get("kind"):
+            result[key] = merged(result[key], value)
         else:
-            found[key] = dict(value) if isinstance(value, Mapping) else value
-    return found
+            result[key] = dict(value) if isinstance(value, Mapping) else value
+    return result
 
 
 def run(
     job: Job, *, cluster: Cluster | None = None, folder: Path | None = None, limit_s: float = 7200
 ) -> dict[str, Any]:
-    """One training; what it reached, and the seconds of each step.
+    """Run one training, and return its validation curve and step times.
 
     Args:
-        job: what to train.
-        cluster: `per_node` ranks on each node of it; None: all on this host, hpctrain's ranks as
-            threads of one process.
-        folder: seen by all nodes of the cluster.
-        limit_s: longer is an error.
+        job: The run to train.
+        cluster: The virtual cluster, with `per_node` ranks on each node. None runs all ranks on
+            this host, hpctrain's as threads of one process.
+        folder: A directory that all nodes of the cluster share.
+        limit_s: Timeout in seconds.
     """
     with tempfile.TemporaryDirectory(dir=folder) as home:
         path = Path(home)
@@ -118,9 +118,9 @@ def run(
         config.write_text(to_toml(from_mapping(job.tree()).run))
         began = time.monotonic()
         ours = job.of_system.family == "hpctrain"
-        words = _ours(job, config, path, cluster) if ours else _peer(job, config, path, cluster)
+        argv = _ours(job, config, path, cluster) if ours else _peer(job, config, path, cluster)
         with open(path / "log", "w") as log:
-            process = _start(job, words, log, cluster)
+            process = _start(job, argv, log, cluster)
             watch = _Watch(job, path / "run", cluster) if ours else None
             code = _wait(process, watch, began + limit_s)
         text = (path / "log").read_text()
@@ -128,33 +128,33 @@ def run(
         if code not in ((0, EXIT_STOPPED) if ours else (0,)) and not diverged:
             raise RuntimeError(f"{job}: code {code}\n{text[-4000:]}")
         if watch is not None:
-            found = watch.record() | {"diverged": diverged}
+            result = watch.record() | {"diverged": diverged}
         else:
-            found = json.loads((path / "peer.json").read_text())
-        return found | {"wall_s": round(time.monotonic() - began, 1)}
+            result = json.loads((path / "peer.json").read_text())
+        return result | {"wall_s": round(time.monotonic() - began, 1)}
 
 
 def _ours(job: Job, config: Path, path: Path, cluster: Cluster | None) -> list[str]:
-    words = [sys.executable, "-m", "hpctrain", "train"]
+    argv = [sys.executable, "-m", "hpctrain", "train"]
     if cluster is None:
-        words = [sys.executable, "-m", "benchmarks.convergence.peers.threads"]
-        words += ["--ranks", str(job.ranks), "--per-node", str(job.per_node)]
-    return [*words, str(config), "--out", str(path / "run")]
+        argv = [sys.executable, "-m", "benchmarks.convergence.peers.threads"]
+        argv += ["--ranks", str(job.ranks), "--per-node", str(job.per_node)]
+    return [*argv, str(config), "--out", str(path / "run")]
 
 
 def _peer(job: Job, config: Path, path: Path, cluster: Cluster | None) -> list[str]:
     script = f"benchmarks.convergence.peers.{job.of_system.family}_peer"
-    words = [sys.executable, "-m", script, str(config), "--out", str(path / "peer.json")]
-    words += ["--evaluate-from", str(job.of_task.evaluate_from), *job.of_system.options]
+    argv = [sys.executable, "-m", script, str(config), "--out", str(path / "peer.json")]
+    argv += ["--evaluate-from", str(job.of_task.evaluate_from), *job.of_system.options]
     if job.target is not None:
-        words += ["--target", str(job.target)]
+        argv += ["--target", str(job.target)]
     if job.of_system.dense_steps:
         dense_steps = job.of_system.dense_steps if job.evaluate else TIMED_DENSE_STEPS
-        words += ["--dense-steps", str(dense_steps)]
+        argv += ["--dense-steps", str(dense_steps)]
     if job.of_system.family in ("ddp", "torchft"):
         address = cluster.plan.address("node1") if cluster else "127.0.0.1"
-        words += ["--address", address, "--port", str(_free_port())]
-    return words
+        argv += ["--address", address, "--port", str(_free_port())]
+    return argv
 
 
 def _free_port() -> int:
@@ -162,15 +162,15 @@ def _free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def _start(job: Job, words: list[str], log: Any, cluster: Cluster | None) -> subprocess.Popen[str]:
+def _start(job: Job, argv: list[str], log: Any, cluster: Cluster | None) -> subprocess.Popen[str]:
     extra = {"PYTHONPATH": ".", "OMP_NUM_THREADS": "1"}
     streams = {"stdout": log, "stderr": subprocess.STDOUT}
     if cluster is not None:
         extra |= {"GLOO_SOCKET_IFNAME": "eth0"} | dict(job.of_system.environment)
-        return cluster.start(cluster.mpirun(words, job.ranks, job.per_node), extra=extra, **streams)
+        return cluster.start(cluster.mpirun(argv, job.ranks, job.per_node), extra=extra, **streams)
     processes = 1 if job.of_system.family == "hpctrain" else job.ranks
     return subprocess.Popen(
-        ["tools/launch", str(processes), "--", *words],
+        ["tools/launch", str(processes), "--", *argv],
         cwd=ROOT,
         env=os.environ | extra | {"GLOO_SOCKET_IFNAME": "lo"},
         text=True,
@@ -179,14 +179,14 @@ def _start(job: Job, words: list[str], log: Any, cluster: Cluster | None) -> sub
 
 
 class _Watch:
-    """Follows the record of an hpctrain run, and stops the run at the target."""
+    """Follows an hpctrain run's metrics.jsonl, and stops the run at the target."""
 
     def __init__(self, job: Job, folder: Path, cluster: Cluster | None) -> None:
         self._job, self._folder, self._cluster = job, folder, cluster
         self._link: tuple[int, int] | None = None
 
     def look(self) -> None:
-        """Called about every second while the run lasts."""
+        """Stop the run if it has reached its target, or take the first link byte count."""
         if self._job.target is not None:
             if self._job.target.reached_at(self._curve()) is not None:
                 (self._folder / "STOP").touch()
@@ -197,31 +197,31 @@ class _Watch:
                 self._link = ((before + self._steps()) // 2, sent)
 
     def record(self) -> dict[str, Any]:
-        """As a peer writes it, but link bytes as one mean per step."""
+        """Return the results in the baselines' format, with link bytes as one mean per step."""
         lines = self._lines("step")
-        found: dict[str, Any] = {
+        result: dict[str, Any] = {
             "steps": lines[-1]["step"] if lines else 0,
             "curve": self._curve(),
             "curve_s": self._curve_seconds(lines),
             "step_s": [
                 (b["time_s"] - a["time_s"]) / (b["step"] - a["step"])
                 for a, b in pairwise(lines)
-                for _ in range(b["step"] - a["step"])  # replicas have a line every 16 steps
+                for _ in range(b["step"] - a["step"])  # local SGD logs a row every 16 steps
             ],
             "stated_bytes": [line["bytes_sent_inter"] for line in lines[1:]],
         }
         if self._link is not None:
             step, sent = self._link
-            found["link_bytes"] = [(self._sent() - sent) // (found["steps"] - step)]
-        return found
+            result["link_bytes"] = [(self._sent() - sent) // (result["steps"] - step)]
+        return result
 
     def _curve_seconds(self, steps: list[dict[str, Any]]) -> list[float]:
-        """From the end of the first step to each evaluation, less the evaluations."""
-        found, evaluating = [], 0.0
+        """Return the time from the first step's end to each evaluation, excluding evaluations."""
+        seconds, evaluating = [], 0.0
         for line in self._evaluations():
             evaluating += line["eval_s"]
-            found.append(line["time_s"] - steps[0]["time_s"] - evaluating)
-        return found
+            seconds.append(line["time_s"] - steps[0]["time_s"] - evaluating)
+        return seconds
 
     def _lines(self, kind: str) -> list[dict[str, Any]]:
         path = self._folder / "metrics.jsonl"

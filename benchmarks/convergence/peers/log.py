@@ -1,4 +1,4 @@
-"""The log of finished runs: one JSON line each, appended at once, never rewritten."""
+"""The append-only JSON Lines log of finished runs."""
 
 from __future__ import annotations
 
@@ -13,38 +13,38 @@ Line = dict[str, Any]
 KEYS = ("what", "task", "system", "lr", "seed", "ranks", "per_node", "rate", "fingerprint")
 
 
-def key_of(what: str, job: Job, rate: str = "") -> Line:
-    """What tells one run from another.
+def key_of(stage: str, job: Job, rate: str = "") -> Line:
+    """Return the fields that identify a run in the log.
 
     Args:
-        what: steps, shaped, full or final.
-        job: the run.
-        rate: of the links; "" on this host.
+        stage: steps, shaped, full or final.
+        job: The run.
+        rate: Bandwidth of the links; "" on this host.
     """
-    found = {"what": what, "rate": rate, "fingerprint": job.fingerprint()}
-    return {name: found[name] if name in found else getattr(job, name) for name in KEYS}
+    fields = {"what": stage, "rate": rate, "fingerprint": job.fingerprint()}
+    return {name: fields[name] if name in fields else getattr(job, name) for name in KEYS}
 
 
 class Log:
-    """Several processes may append to one file."""
+    """A JSON Lines log of finished runs, which several processes may append to."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def lines(self) -> list[Line]:
-        """All finished runs, oldest first."""
+        """Return all finished runs, oldest first."""
         if not self._path.exists():
             return []
         lines = map(json.loads, self._path.read_text().splitlines())
-        return [{"per_node": 1} | line for line in lines]  # which older lines do not have
+        return [{"per_node": 1} | line for line in lines]  # older lines lack this key
 
     def find(self, key: Line) -> Line | None:
-        """The newest run of this key."""
-        found = [line for line in self.lines() if {name: line[name] for name in KEYS} == key]
-        return found[-1] if found else None
+        """Return the newest run with this key, or None."""
+        matches = [line for line in self.lines() if {name: line[name] for name in KEYS} == key]
+        return matches[-1] if matches else None
 
     def append(self, line: Line) -> None:
-        """Write one line in one piece."""
+        """Append one line with a single write."""
         data = (json.dumps(line) + "\n").encode()
         file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         try:

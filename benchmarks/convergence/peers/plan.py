@@ -1,11 +1,11 @@
-"""A whole comparison as a list of runs: which of them the log has, which are missing.
+"""A comparison as a list of runs, and which of them are still missing from the log.
 
-Trainings: each system runs the grid of step sizes with the first seed; while the best one lies at
-an end of what was tried, one twice or half as large is tried too. The other seeds run with the
-best. Dense runs as many seeds again: how much those differ is what the comparison finds where there
-is nothing to find. Timings: each system on each link, in rounds.
+Trainings: each system runs the learning rate grid with the first seed. While the best rate is at an
+end of the grid, the grid is extended by a factor of two. The other seeds use the best rate. The
+dense baseline runs a second set of seeds, which shows how large a difference arises by chance.
+Timings: each system on each link, in several rounds.
 
-So what is missing depends on what was found; a later call goes on from there.
+The missing runs thus depend on earlier results, and a later call continues from the log.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from hpctrain.config.loader import from_mapping
 from hpctrain.errors import ConfigError
 
 START_S = 20.0
-"""Of a training's wall time, before its first step; a guess."""
+"""Estimated seconds of a run's start-up, before its first step."""
 TIMED_STEPS = {False: 96, True: 32}
-"""Of a timing, by whether each step sends 16 bits an entry or more."""
+"""Number of steps in a timing, keyed by whether a step sends 16 or more bits per element."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What a comparison consists of."""
+    """The systems, seeds and links of one comparison."""
 
     task: str
     systems: tuple[str, ...]
@@ -37,16 +37,16 @@ class Plan:
     """The system whose steps and losses all others are compared with."""
     parameters: int
     core_s: float
-    """Processor time of a step of all ranks with its share of evaluations, about; for estimates."""
+    """Approximate CPU seconds per step over all ranks, including evaluations; for estimates."""
     lrs: tuple[float, ...] = ()
-    """Just these step sizes; (): the task's grid, and what lies beyond it where the best does."""
+    """Learning rates to try; () for the task's grid, extended while the best is at an end."""
     seeds: tuple[int, ...] = (0, 1, 2, 3, 4)
     rates: tuple[str, ...] = ("27mbit", "270mbit", "670mbit")
     rounds: int = 3
-    """Timings of each system on each link."""
+    """Number of timings of each system on each link."""
     nodes: int = 4
     steps: int | None = None
-    """Of a training; None: the task's own."""
+    """Number of steps per training; None for the task's default."""
 
 
 PLANS = {
@@ -107,27 +107,28 @@ class Run:
     """One run of a comparison."""
 
     what: str
-    """steps: a training on this host; shaped: the timing of a step on the virtual cluster."""
+    """"steps" for a training on this host, "shaped" for a timing on the virtual cluster."""
     job: Job
     rate: str = ""
     lr_known: bool = True
-    """False: it waits for the best step size, and `job` has the middle one."""
+    """False while the run waits for the best learning rate; `job` then has the grid's middle one.
+    """
 
     @property
     def part(self) -> str:
-        """Of the comparison."""
+        """The part of the comparison that this run belongs to: "timings" or "trainings"."""
         return "timings" if self.what == "shaped" else "trainings"
 
 
 @dataclass
 class Progress:
-    """A plan and what the log has of it."""
+    """A comparison plan together with the runs that the log already has."""
 
     plan: Plan
     log: Log
     _lines: dict[tuple[object, ...], Line] = field(init=False)
     refused: dict[str, str] = field(init=False)
-    """Systems that hpctrain does not have for this task, and what it says."""
+    """Systems that hpctrain cannot run on this task, with its error message."""
 
     def __post_init__(self) -> None:
         self._lines = {tuple(line[name] for name in KEYS): line for line in self.log.lines()}
@@ -136,23 +137,23 @@ class Progress:
 
     @property
     def systems(self) -> list[str]:
-        """Those that can run."""
+        """The plan's systems that can run."""
         return [name for name in self.plan.systems if name not in self.refused]
 
     def found(self, run: Run) -> Line | None:
-        """The log's newest line of a run."""
+        """Return the log's newest line for a run, or None."""
         if not run.lr_known:
             return None
         return self._lines.get(tuple(key_of(run.what, run.job, run.rate).values()))
 
     def missing(self) -> list[Run]:
-        """Trainings, then timings link by link."""
+        """Return the runs that are not in the log: trainings first, then timings by link."""
         trainings = [run for name in self.systems for run in self.trainings(name)]
         timings = [run for rate in self.plan.rates for run in self.timings(rate)]
         return [run for run in trainings + timings if self.found(run) is None]
 
     def trainings(self, name: str) -> Iterator[Run]:
-        """Those of a system that counts its own steps."""
+        """Yield a system's trainings, unless it takes its steps from another system."""
         if SYSTEMS[name].steps_of or name == ALONE_FOR_EVER:
             return
         tried = self.tried(name)
@@ -166,16 +167,16 @@ class Progress:
             yield replace(self.training(name, lr, seed), lr_known=known)
 
     def other_seeds(self) -> tuple[int, ...]:
-        """As many as the plan's, behind them."""
+        """Return a second set of seeds of the same size, following the plan's."""
         return tuple(seed + max(self.plan.seeds) + 1 for seed in range(len(self.plan.seeds)))
 
     def training(self, name: str, lr: float, seed: int) -> Run:
-        """One training; a system that is linear in the gradients runs as one rank."""
+        """Return one training run; a system that is linear in the gradients runs as one rank."""
         ranks = 1 if SYSTEMS[name].linear else self.plan.nodes
         return Run("steps", Job(self.plan.task, name, lr, seed, ranks, steps=self.plan.steps))
 
     def tried(self, name: str) -> dict[float, float | None]:
-        """Last loss by step size, first seed; inf: diverged; None: still to run."""
+        """Return the first seed's final loss by learning rate; inf if diverged, None if missing."""
         losses = {lr: self._last(name, lr) for lr in self.plan.lrs or TASKS[self.plan.task].lrs}
         while not self.plan.lrs and None not in losses.values():
             best = min(losses, key=lambda lr: losses[lr] or math.inf)
@@ -186,7 +187,7 @@ class Progress:
         return dict(sorted(losses.items()))
 
     def best_lr(self, name: str) -> float | None:
-        """Of those that ran so far."""
+        """Return the best learning rate among those that have run so far."""
         losses = {lr: loss for lr, loss in self.tried(name).items() if loss is not None}
         return min(losses, key=lambda lr: losses[lr], default=None)
 
@@ -197,7 +198,7 @@ class Progress:
         return math.inf if line["diverged"] or not line["curve"] else float(line["curve"][-1][1])
 
     def timings(self, rate: str) -> Iterator[Run]:
-        """Each system once per round, in turns forwards and backwards."""
+        """Yield one timing per system and round, reversing the order in every other round."""
         lrs = TASKS[self.plan.task].lrs
         for turn in range(self.plan.rounds):
             for name in self.systems[:: 1 if turn % 2 == 0 else -1]:
@@ -207,7 +208,7 @@ class Progress:
                 yield Run("shaped", job, rate)
 
     def wall_s(self, run: Run) -> float:
-        """About how long a run takes: as the last one of its kind, else a guess."""
+        """Estimate a run's duration from the last similar run, or else from the plan."""
         for line in reversed(self._lines.values()):
             same = line["system"] == run.job.system and line["job"]["steps"] == run.job.steps
             if same and (line["what"], line["rate"]) == (run.what, run.rate):
@@ -221,12 +222,12 @@ class Progress:
         return START_S + steps * step_s
 
     def core_minutes(self, runs: Iterable[Run]) -> float:
-        """Estimate; timings need all cores for themselves."""
+        """Estimate the core-minutes of some runs; a timing needs all cores to itself."""
         return sum(self.wall_s(run) * cores(run) for run in runs) / 60.0
 
 
 def cores(run: Run) -> int:
-    """That a run keeps busy here: hpctrain's ranks are threads that take turns."""
+    """Return the number of cores that a run occupies; hpctrain's threads share one."""
     count = len(os.sched_getaffinity(0))
     if run.what == "shaped":
         return count
@@ -234,12 +235,12 @@ def cores(run: Run) -> int:
 
 
 def bits_per_second(rate: str) -> float:
-    """Of "27mbit"."""
+    """Convert a rate such as "27mbit" to bits per second."""
     return 1e6 * float(rate.removesuffix("mbit"))
 
 
 def refusal(task: str, name: str) -> str:
-    """Why hpctrain cannot run a system on a task; "" if it can."""
+    """Return the reason why hpctrain cannot run a system on a task, or "" if it can."""
     try:
         from_mapping(Job(task, name, 1e-3, 0, 4).tree())
     except ConfigError as error:

@@ -1,4 +1,4 @@
-"""Tables of `benchmarks.convergence.time_to_target` from its log."""
+"""Build the result record and the tables of `time_to_target.py` from its log."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ Summary = dict[str, Any]
 
 
 def median(numbers: Sequence[float] | float) -> float:
-    """Of a list; a number is its own."""
+    """Return the median of a list (NaN if empty), or a single number unchanged."""
     if isinstance(numbers, (int, float)):
         return float(numbers)
     return statistics.median(numbers) if numbers else float("nan")
 
 
 def summarise(log: Log) -> Summary:
-    """Per task and number of nodes: each system's steps, seconds of a step, and their product."""
+    """Return each system's steps, step time and time to target, by task and layout."""
     lines = current(log.lines())
-    found: Summary = {"method": "steps to target x median step", "groups": []}
+    record: Summary = {"method": "steps to target x median step", "groups": []}
     for task, defined in TASKS.items():
         if (target := defined.target) is None:
             continue
-        mine = [line for line in lines if line["task"] == task]
-        places = {(line["ranks"], line["per_node"]) for line in mine if line["ranks"] > 1}
+        task_lines = [line for line in lines if line["task"] == task]
+        places = {(line["ranks"], line["per_node"]) for line in task_lines if line["ranks"] > 1}
         for ranks, per_node in sorted(places, key=lambda place: (place[1], -place[0])):
-            here = [line for line in mine if _belongs(line, ranks, per_node)]
-            rates = sorted({line["rate"] for line in here if line["what"] == "shaped"}) or [""]
+            runs = [line for line in task_lines if _belongs(line, ranks, per_node)]
+            rates = sorted({line["rate"] for line in runs if line["what"] == "shaped"}) or [""]
             for rate in rates:
-                made = {name: _system(name, here, rate, target) for name in SYSTEMS}
-                systems = {name: system for name, system in made.items() if system}
+                summaries = {name: _system(name, runs, rate, target) for name in SYSTEMS}
+                systems = {name: system for name, system in summaries.items() if system}
                 for system in systems.values():
                     if DENSE in systems and system["steps_of"] != DENSE:
-                        found_final = compare_final(system, systems[DENSE], target)
-                        system["final_less_dense"] = found_final
+                        final = compare_final(system, systems[DENSE], target)
+                        system["final_less_dense"] = final
                 ceiling = None
                 if timed(systems, DENSE) and timed(systems, ALONE_FOR_EVER):
                     ceiling = systems[DENSE]["step_s"] / systems[ALONE_FOR_EVER]["step_s"]
@@ -55,23 +55,23 @@ def summarise(log: Log) -> Summary:
                     "per_node": per_node,
                     "place": _place(ranks, per_node),
                     "rate": rate,
-                    "parameters": next((x["parameters"] for x in here if "parameters" in x), None),
-                    "links": next((x["links"] for x in here if x.get("links")), None),
+                    "parameters": next((x["parameters"] for x in runs if "parameters" in x), None),
+                    "links": next((x["links"] for x in runs if x.get("links")), None),
                     "ceiling": ceiling,
                     "systems": systems,
                 }
-                found["groups"].append(group)
-    found["machine"] = describe_machine()
-    return found
+                record["groups"].append(group)
+    record["machine"] = describe_machine()
+    return record
 
 
 def timed(systems: Summary, name: str) -> bool:
-    """Whether that system's step was timed."""
+    """Return True if the system's step time was measured."""
     return "step_s" in systems.get(name, {})
 
 
 def current(lines: Iterable[Line]) -> list[Line]:
-    """The newest run of each key whose definitions are today's."""
+    """Return the newest run of each key whose task and system definitions are unchanged."""
     newest: dict[tuple[Any, ...], Line] = {}
     for line in lines:
         if line["task"] not in TASKS or line["system"] not in SYSTEMS:
@@ -88,46 +88,46 @@ def _system(name: str, lines: list[Line], rate: str, target: Target) -> Summary 
     ends = [x for x in lines if _is(x, "final", steps_of)]
     if not counted and not shaped and not ends:
         return None
-    found: Summary = {"steps_of": steps_of}
+    summary: Summary = {"steps_of": steps_of}
     grid: dict[float, list[int | None]] = {}
     for line in sorted(counted, key=lambda x: (x["lr"], x["seed"])):
         grid.setdefault(line["lr"], []).append(target.reached_at(line["curve"]))
-    found["reached"] = {f"{lr:g}": steps for lr, steps in grid.items()}
-    most = max((len(steps) for steps in grid.values()), default=0)
+    summary["reached"] = {f"{lr:g}": steps for lr, steps in grid.items()}
+    n_seeds = max((len(steps) for steps in grid.values()), default=0)
     means = {
         lr: statistics.mean(s for s in steps if s is not None)
         for lr, steps in grid.items()
-        if len(steps) == most and None not in steps
+        if len(steps) == n_seeds and None not in steps
     }
     if means:
         best = min(means, key=lambda lr: means[lr])
-        found |= {"best_lr": best, "steps": means[best], "each": grid[best], "seeds": most}
+        summary |= {"best_lr": best, "steps": means[best], "each": grid[best], "seeds": n_seeds}
     if evaluated := [x for x in counted if x["curve"]]:
         nearest = min(evaluated, key=lambda x: x["curve"][-1][1])["lr"]
-        shown = found.get("best_lr", nearest)
-        found["curves"] = [x["curve"] for x in evaluated if x["lr"] == shown]
+        shown = summary.get("best_lr", nearest)
+        summary["curves"] = [x["curve"] for x in evaluated if x["lr"] == shown]
     if shaped:
-        # Replicas meet at few steps, which a median would leave out.
+        # Local SGD synchronizes in few steps, which a median would miss.
         typical = statistics.fmean if "sync" in SYSTEMS[name].tables else median
-        found["step_s_rounds"] = [typical(x["step_s"]) for x in shaped]
-        found["step_s"] = typical([s for x in shaped for s in x["step_s"]])
-        found["first_10_s"] = median([sum(x["step_s"][:10]) for x in shaped])
-        found["steps_timed"] = [x["steps"] for x in shaped]
+        summary["step_s_rounds"] = [typical(x["step_s"]) for x in shaped]
+        summary["step_s"] = typical([s for x in shaped for s in x["step_s"]])
+        summary["first_10_s"] = median([sum(x["step_s"][:10]) for x in shaped])
+        summary["steps_timed"] = [x["steps"] for x in shaped]
         links = [median(x["link_bytes"][-(x["steps"] - SETTLED_AT) :]) for x in shaped]
-        found["link_bytes_per_step"] = median(links)
-        found["load_average"] = [x["load_average"] for x in shaped]
-    found |= _ends(ends, target)
-    whole = [x for x in lines if _is(x, "full", name) and x["rate"] == rate]
-    found["full"] = [_whole(line, target) for line in whole]
+        summary["link_bytes_per_step"] = median(links)
+        summary["load_average"] = [x["load_average"] for x in shaped]
+    summary |= _ends(ends, target)
+    full_runs = [x for x in lines if _is(x, "full", name) and x["rate"] == rate]
+    summary["full"] = [_whole(line, target) for line in full_runs]
     if means and shaped:
-        found["time_s"] = found["steps"] * found["step_s"]
-    return found
+        summary["time_s"] = summary["steps"] * summary["step_s"]
+    return summary
 
 
 def _ends(lines: list[Line], target: Target) -> Summary:
-    """The last evaluation by seed, at the step size with the most seeds, then at the best one.
+    """Return the last evaluations by seed, at the best learning rate among those with most seeds.
 
-    A step size at which some seed diverged is none to choose.
+    Learning rates at which some seed diverged are excluded.
     """
     diverged: dict[str, list[int]] = {}
     for line in (x for x in lines if not x["curve"]):
@@ -146,7 +146,7 @@ def _ends(lines: list[Line], target: Target) -> Summary:
 
 
 def _belongs(line: Line, ranks: int, per_node: int) -> bool:
-    """Whether a run was made with that many ranks, or would be the same with them."""
+    """Return True if a run used this layout of ranks, or would give the same result with it."""
     if line["ranks"] == 1:
         return True
     flat = SYSTEMS[line["system"]].flat and line["what"] in ("steps", "final")
@@ -157,50 +157,50 @@ def _place(ranks: int, per_node: int) -> str:
     return f"{ranks // per_node} nodes x {per_node} rank{'s' if per_node > 1 else ''}"
 
 
-def _is(line: Line, what: str, system: str) -> bool:
-    return bool(line["what"] == what and line["system"] == system)
+def _is(line: Line, stage: str, system: str) -> bool:
+    return bool(line["what"] == stage and line["system"] == system)
 
 
 def compare_final(ours: Summary, dense: Summary, target: Target) -> Summary | None:
-    """The last evaluation after equal steps, paired by seed: ours less dense.
+    """Compare the last evaluations after equal steps, paired by seed: a system minus dense.
 
     Args:
         ours: A system's part of the summary.
-        dense: That of the dense float32 sum.
-        target: Its measure is the one that is compared: less accuracy is worse, more loss is.
+        dense: The dense float32 baseline's part.
+        target: Selects the metric; lower accuracy or higher loss is worse.
 
     Returns:
-        Mean difference and its one-sided 95 % bound (Student's t) on the worse side.
+        The mean difference and its one-sided 95 % bound (Student's t) on the worse side.
     """
     seeds = sorted(ours["final"].keys() & dense["final"].keys())
     if len(seeds) < 2:
         return None
     column = target.column
-    each = [ours["final"][seed][column] - dense["final"][seed][column] for seed in seeds]
-    spread = stats.t.ppf(0.95, len(each) - 1) * statistics.stdev(each) / math.sqrt(len(each))
-    mean = statistics.fmean(each)
+    diffs = [ours["final"][seed][column] - dense["final"][seed][column] for seed in seeds]
+    spread = stats.t.ppf(0.95, len(diffs) - 1) * statistics.stdev(diffs) / math.sqrt(len(diffs))
+    mean = statistics.fmean(diffs)
     worst = mean - spread if target.measure == "accuracy" else mean + spread
-    return {"seeds": seeds, "each": each, "mean": mean, "worst_95": worst}
+    return {"seeds": seeds, "each": diffs, "mean": mean, "worst_95": worst}
 
 
 def _whole(line: Line, target: Target) -> Summary:
-    """What a training from beginning to end on the virtual cluster took."""
-    found: Summary = {name: line[name] for name in ("lr", "seed", "steps", "load_average")}
+    """Return the steps and seconds of an end-to-end training on the virtual cluster."""
+    summary: Summary = {name: line[name] for name in ("lr", "seed", "steps", "load_average")}
     steps = [int(point[0]) for point in line["curve"]]
     reached = target.reached_at(line["curve"])
     seconds = None if reached is None else line["curve_s"][steps.index(reached)]
-    return found | {"reached": reached, "seconds_to_target": seconds}
+    return summary | {"reached": reached, "seconds_to_target": seconds}
 
 
-def _arrival(whole: Summary) -> str:
-    if whole["reached"] is None:
+def _arrival(full_run: Summary) -> str:
+    if full_run["reached"] is None:
         return "target not reached"
-    seconds = f"{whole['seconds_to_target']:,.0f} s"
-    return f"target at step {whole['reached']} after {seconds} (evaluations not counted)"
+    seconds = f"{full_run['seconds_to_target']:,.0f} s"
+    return f"target at step {full_run['reached']} after {seconds} (evaluations not counted)"
 
 
 def table(record: Summary) -> str:
-    """Markdown: one table per task, number of nodes and rate."""
+    """Format the record as Markdown, with one table per task, layout and link rate."""
     texts = []
     for group in record["groups"]:
         ours = [
@@ -216,27 +216,27 @@ def table(record: Summary) -> str:
             "| | lr | steps (each seed) | step | MB per node and step | time | over ours |",
             "|---|---|---|---|---|---|---|",
         ]
-        for name, found in group["systems"].items():
-            if "step_s" not in found and (found["steps_of"] != name or not found["reached"]):
+        for name, summary in group["systems"].items():
+            if "step_s" not in summary and (summary["steps_of"] != name or not summary["reached"]):
                 continue  # neither timed here nor counted
-            rows.append(f"| {name} | {' | '.join(_cells(found, fastest))} |")
+            rows.append(f"| {name} | {' | '.join(_cells(summary, fastest))} |")
         if group["ceiling"]:
             rows.append(f"\n{_ceiling(group)}")
-        for name, found in group["systems"].items():
-            for whole in found["full"]:
+        for name, summary in group["systems"].items():
+            for full_run in summary["full"]:
                 rows.append(
-                    f"\n{name}, one training on the cluster, lr {whole['lr']:g}, seed "
-                    f"{whole['seed']}: {whole['steps']} steps, {_arrival(whole)}."
+                    f"\n{name}, one training on the cluster, lr {full_run['lr']:g}, seed "
+                    f"{full_run['seed']}: {full_run['steps']} steps, {_arrival(full_run)}."
                 )
-        for name, found in group["systems"].items():
-            if compared := found.get("final_less_dense"):
+        for name, summary in group["systems"].items():
+            if compared := summary.get("final_less_dense"):
                 rows.append(f"\n{name}, {_final(compared, group['target'])}.")
         texts.append("\n".join(rows))
     return "\n\n".join(texts)
 
 
 def _ceiling(group: Summary) -> str:
-    """What steps without communication would gain over the dense sum, and who comes how near."""
+    """Describe the speedup of a step without communication, and how close each system comes."""
     systems, ceiling = group["systems"], group["ceiling"]
     dense, alone = systems[DENSE], systems[ALONE_FOR_EVER]
     dense_ms, alone_ms = 1e3 * dense["step_s"], 1e3 * alone["step_s"]
@@ -244,9 +244,9 @@ def _ceiling(group: Summary) -> str:
         f"Ceiling: dense step {dense_ms:,.0f} ms over computing {alone_ms:,.0f} ms = {ceiling:.1f}"
     )
     if "time_s" in dense:
-        for name, found in systems.items():
-            if "sync" in SYSTEMS[name].tables and "time_s" in found:
-                ratio = dense["time_s"] / found["time_s"]
+        for name, summary in systems.items():
+            if "sync" in SYSTEMS[name].tables and "time_s" in summary:
+                ratio = dense["time_s"] / summary["time_s"]
                 text += f"; {name} {ratio:.1f}x, {ratio / ceiling:.2f} of it"
     return text + "."
 
@@ -260,17 +260,17 @@ def _final(compared: Summary, target: str) -> str:
     )
 
 
-def _cells(found: Summary, fastest: float | None) -> list[str]:
+def _cells(summary: Summary, fastest: float | None) -> list[str]:
     lr, steps, step, sent, time, over = [""] * 6
-    if "steps" in found:
-        lr = f"{found['best_lr']:g}"
-        steps = f"{found['steps']:,.0f} ({', '.join(str(s) for s in found['each'])})"
-    elif found["reached"]:
-        steps = "; ".join(f"lr {lr}: {steps}" for lr, steps in found["reached"].items())
-    if "step_s" in found:
-        step = f"{1e3 * found['step_s']:,.0f} ms"
-        sent = f"{found['link_bytes_per_step'] / 1e6:.2f}"
-    if "time_s" in found:
-        time = f"{found['time_s']:,.0f} s"
-        over = f"{found['time_s'] / fastest:.1f}x" if fastest else ""
+    if "steps" in summary:
+        lr = f"{summary['best_lr']:g}"
+        steps = f"{summary['steps']:,.0f} ({', '.join(str(s) for s in summary['each'])})"
+    elif summary["reached"]:
+        steps = "; ".join(f"lr {lr}: {steps}" for lr, steps in summary["reached"].items())
+    if "step_s" in summary:
+        step = f"{1e3 * summary['step_s']:,.0f} ms"
+        sent = f"{summary['link_bytes_per_step'] / 1e6:.2f}"
+    if "time_s" in summary:
+        time = f"{summary['time_s']:,.0f} s"
+        over = f"{summary['time_s'] / fastest:.1f}x" if fastest else ""
     return [lr, steps, step, sent, time, over]

@@ -1,4 +1,4 @@
-"""A planned comparison piece by piece: what is missing, go on with it, compare what is there."""
+"""The commands that carry out a planned comparison in stages: missing, rest and compare."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ from benchmarks.convergence.peers.plan import PLANS, Progress, Run
 
 
 def planned(args: argparse.Namespace) -> Progress:
-    """The task's plan, with what the command line changes, and what the log has of it."""
+    """Return the task's plan, with the command line's overrides, and its progress in the log."""
     if args.task not in PLANS:
         raise SystemExit(f"--task {args.task} has no plan; one of {', '.join(PLANS)} has")
     names = ("systems", "lrs", "seeds", "rates", "rounds", "nodes", "steps")
-    given = {name: getattr(args, name) for name in names if getattr(args, name) is not None}
-    given = {name: tuple(x) if isinstance(x, list) else x for name, x in given.items()}
-    return Progress(dataclasses.replace(PLANS[args.task], **given), Log(args.log))
+    overrides = {name: getattr(args, name) for name in names if getattr(args, name) is not None}
+    overrides = {name: tuple(x) if isinstance(x, list) else x for name, x in overrides.items()}
+    return Progress(dataclasses.replace(PLANS[args.task], **overrides), Log(args.log))
 
 
 def list_missing(args: argparse.Namespace) -> None:
-    """A line for each system and link: core-minutes, and step size and seed of each run."""
+    """Print the missing runs and their estimated core-minutes, by system and link."""
     progress = planned(args)
     missing = [run for run in progress.missing() if args.part in (None, run.part)]
     groups: dict[tuple[str, str], list[Run]] = {}
     for run in missing:
         groups.setdefault((run.rate or "training", run.job.system), []).append(run)
-    print("core-minutes  system: step size/seed of each run; ? is the best one, not known yet")
-    for (what, system), runs in groups.items():
+    print("core-minutes  system: learning rate/seed of each run; ? is the best one, not known yet")
+    for (stage, system), runs in groups.items():
         lrs = (f"{run.job.lr:g}" if run.lr_known else "?" for run in runs)
-        each = ", ".join(f"{lr}/{run.job.seed}" for lr, run in zip(lrs, runs, strict=True))
-        print(f"{progress.core_minutes(runs):12.1f}  {what}, {system}: {each}")
+        listed = ", ".join(f"{lr}/{run.job.seed}" for lr, run in zip(lrs, runs, strict=True))
+        print(f"{progress.core_minutes(runs):12.1f}  {stage}, {system}: {listed}")
     print(f"{progress.core_minutes(missing):12.1f}  in all, {len(missing)} runs")
     for system, reason in progress.refused.items():
         print(f"     refused  {system}: {reason}")
 
 
 def run_missing(args: argparse.Namespace) -> None:
-    """Trainings, as long as what they find asks for more, then timings link by link."""
+    """Run the missing trainings, including those that their results add, then the timings."""
     until = time.monotonic() + 60.0 * args.minutes
     if args.part != "timings":
         while _train(planned(args), until, args.at_once):
@@ -52,7 +52,7 @@ def run_missing(args: argparse.Namespace) -> None:
 
 
 def _train(progress: Progress, until: float, at_once: int) -> bool:
-    """What can be run now; False where there was nothing, or no time."""
+    """Run the trainings that can start now; return False if none could."""
 
     def train(run: Run) -> bool:
         fits = time.monotonic() + progress.wall_s(run) < until
@@ -79,7 +79,7 @@ def _time(progress: Progress, until: float) -> None:
 
 
 def compare(args: argparse.Namespace) -> None:
-    """The table of a planned comparison."""
+    """Print the table of a planned comparison."""
     record = common_loss.summarise(planned(args), args.loss)
     if args.out:
         args.out.write_text(json.dumps(record, indent=1) + "\n")

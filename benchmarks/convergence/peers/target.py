@@ -1,4 +1,4 @@
-"""When a training has arrived: an accuracy or a loss, held in two evaluations in a row."""
+"""A training target: an accuracy or a loss that two consecutive evaluations must meet."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Target:
-    """`measure` is "accuracy" (at least) or "loss" (at most)."""
+    """A minimum accuracy or a maximum loss; `measure` is "accuracy" or "loss"."""
 
     measure: str
     value: float
 
     @staticmethod
     def parse(text: str) -> Target:
-        """ "accuracy:0.9" or "loss:1.8"."""
+        """Parse a target such as "accuracy:0.9" or "loss:1.8"."""
         measure, _, value = text.partition(":")
         if measure not in ("accuracy", "loss"):
             raise ValueError(f"{text}: accuracy:VALUE or loss:VALUE")
@@ -26,15 +26,15 @@ class Target:
 
     @property
     def column(self) -> int:
-        """Where the measure stands in (step, loss, accuracy)."""
+        """Index of the target's metric in a (step, loss, accuracy) point."""
         return 2 if self.measure == "accuracy" else 1
 
     def met(self, loss: float, accuracy: float) -> bool:
-        """Whether one evaluation is good enough."""
+        """Return True if one evaluation meets the target."""
         return accuracy >= self.value if self.measure == "accuracy" else loss <= self.value
 
     def reached_at(self, curve: Sequence[Sequence[float]]) -> int | None:
-        """The first step of (step, loss, accuracy) that is good enough, as is the next one."""
+        """Return the first step at which this and the next evaluation meet the target, or None."""
         met = [self.met(loss, accuracy) for _, loss, accuracy in curve]
         for number in range(len(curve) - 1):
             if met[number] and met[number + 1]:

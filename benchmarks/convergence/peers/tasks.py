@@ -1,4 +1,4 @@
-"""The trainings and the systems that `benchmarks.convergence.time_to_target` compares."""
+"""The training tasks and the systems that `time_to_target.py` compares."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ Tree = dict[str, Any]
 
 @dataclass(frozen=True)
 class Task:
-    """One training up to a target."""
+    """A model and dataset to train to a target."""
 
     title: str
     tables: Tree
     """An hpctrain configuration without seed, lr.base and [exchange]."""
     target: Target | None
-    """None: trainings run to their end, and are compared at a loss that is chosen afterwards, as
-    `benchmarks.convergence.peers.plan` says."""
+    """The target; None if runs go to their end and are compared at a loss chosen afterwards (see
+    `plan.py`).
+    """
     lrs: tuple[float, ...]
-    """The same grid for every system."""
+    """Learning rate grid, the same for every system."""
     evaluate_from: int
-    """The peers' first evaluation; hpctrain's own trainings evaluate from the start."""
+    """Step of the baselines' first evaluation; hpctrain evaluates from the start."""
     final_steps: int
     """Length of the trainings whose last evaluations are compared."""
     batch_statistics: bool = False
-    """Whether a sample's gradient depends on what else its rank computes (batch normalisation)."""
+    """True if a sample's gradient depends on the rest of its rank's batch (batch normalization)."""
 
 
 EVALUATE = {"every_steps": 25, "every_epochs": 0.0, "batch": 250}
@@ -85,10 +86,7 @@ TASKS = {
         title="gpt of 3.19M parameters on 57 novels, batch 16 windows of 64 characters, AdamW, "
         "gradients clipped to 1, warm-up over 100 steps, then along a cosine to 0",
         tables=WITH_ADAMW
-        | {
-            "train": {"steps": 2000},
-            "evaluate": EVALUATE | {"every_steps": 50, "batch": 25},
-        },
+        | {"train": {"steps": 2000}, "evaluate": EVALUATE | {"every_steps": 50, "batch": 25}},
         target=None,
         lrs=(1e-3, 2e-3, 4e-3),
         evaluate_from=0,
@@ -135,12 +133,7 @@ TASKS = {
         tables={
             "data": {"kind": "cifar-binary", "augment": "crop-flip"},
             "model": {"kind": "resnet20"},
-            "optimiser": {
-                "kind": "sgd",
-                "momentum": 0.9,
-                "nesterov": True,
-                "weight_decay": 5e-4,
-            },
+            "optimiser": {"kind": "sgd", "momentum": 0.9, "nesterov": True, "weight_decay": 5e-4},
             "lr": {"warmup_samples": 100 * 128},
             "batch": {"batch_global": 128},
             "train": {"steps": 1600},
@@ -157,19 +150,20 @@ TASKS = {
 
 @dataclass(frozen=True)
 class System:
-    """One way to exchange gradients."""
+    """One framework and method of gradient exchange in the comparison."""
 
     family: str
     """horovod, ddp, torchft (scripts of this folder) or hpctrain."""
     options: tuple[str, ...] = ()
-    """Of the peer's script."""
+    """Command-line options of the baseline's script."""
     tables: Mapping[str, Any] = field(default_factory=dict)
     """hpctrain: merged over the task's tables, as [exchange] and [optimiser]."""
     environment: Mapping[str, str] = field(default_factory=dict)
-    """For Open MPI, in timings."""
+    """Environment variables that configure Open MPI in timings."""
     steps_of: str = ""
-    """The system whose steps to target are this one's too, because the arithmetic is the same; of
-    float16 because only rounding differs."""
+    """Another system whose steps to target also apply to this one, because the arithmetic is the
+    same or, for float16, differs only by rounding.
+    """
     flat: bool = False
     """The result does not depend on which ranks share a node."""
     linear: bool = False
@@ -177,11 +171,11 @@ class System:
     by one rank with the whole batch: dense float32 sums, and PowerSGD, whose factors and residuals
     add up over ranks (Vogels et al. 2019); up to rounding."""
     dense_steps: int = 0
-    """Of DDP: so many steps send whole gradients before the method begins; 10 in timings."""
+    """For DDP, the number of uncompressed steps before the method starts; 10 in timings."""
     every: int = 1
-    """Steps from one exchange to the next; timings take means over whole rounds."""
+    """Number of steps between two exchanges; timings average over whole rounds."""
     wire_bits: float = 1.0
-    """What an entry costs on the wire at each step, about: for estimates of time alone."""
+    """Approximate bits sent per element and step, only for estimating run times."""
 
 
 RING = {
@@ -190,19 +184,19 @@ RING = {
 }
 DENSE = "Horovod float32"
 BUCKET_MIB = 0.25
-"""For 3.19M parameters what DDP's 25 are for 350M."""
+"""Bucket size that is to 3.19M parameters what DDP's 25 MiB are to 350M."""
 SMALL = ("--bucket-mib", str(BUCKET_MIB))
 DDP_DENSE = "DDP, small buckets"
 MUON = "hpctrain Muon for hidden matrices"
 FOR_HIDDEN: Tree = {"group": [{"kind": "muon", "match": ["*.qkv.*", "*_out.*", "*.mlp_in.*"]}]}
-"""[optimiser] of a task with AdamW and model.kind = "gpt"."""
+"""The [optimiser] overrides that use Muon for the hidden matrices of a gpt trained with AdamW."""
 ALONE_FOR_EVER = "hpctrain, never reconciled"
-"""Timed only: a step that is nothing but computing."""
+"""A system without communication, which is only timed, as a lower bound on the step time."""
 
 
-def topk(density: float, *, masking: bool = True, **more: Any) -> System:
-    """hpctrain's top-k at a density; all else by default unless given."""
-    table = {"kind": "topk", "density": density, "masking": masking, **more}
+def topk(density: float, *, masking: bool = True, **overrides: Any) -> System:
+    """Return hpctrain with top-k at a density, and defaults unless overridden."""
+    table = {"kind": "topk", "density": density, "masking": masking, **overrides}
     return System("hpctrain", tables={"exchange": table})
 
 
@@ -211,7 +205,7 @@ NODES: Tree = {"kind": "dense", "dense_backend": "mpi", "scope": "node"}
 
 
 def replicas(*rules: Mapping[str, Any], exchange: Tree = ALONE) -> System:
-    """hpctrain's ranks on their own, or nodes on their own, reconciled by rules."""
+    """Return hpctrain with ranks or nodes as replicas, synchronized by the given rules."""
     flat = exchange is ALONE and all("scope" not in rule for rule in rules)
     tables = {"exchange": exchange, "sync": list(rules)}
     return System("hpctrain", tables=tables, flat=flat, every=rules[0].get("every", 1))
@@ -220,13 +214,13 @@ def replicas(*rules: Mapping[str, Any], exchange: Tree = ALONE) -> System:
 def dense(
     wire_dtype: str, wire_bits: float, steps_of: str = "", bucket_mib: float = BUCKET_MIB
 ) -> System:
-    """hpctrain's dense sum with buckets in proportion to the model of 3.19M parameters."""
+    """Return hpctrain's dense all-reduce, with buckets scaled to the 3.19M-parameter model."""
     table = {"dense_backend": "mpi", "wire_dtype": wire_dtype, "bucket_mib": bucket_mib}
     return System("hpctrain", tables={"exchange": table}, steps_of=steps_of, wire_bits=wire_bits)
 
 
 def with_muon(system: System) -> System:
-    """The same with Muon for hidden matrices."""
+    """Return a copy of a system that uses Muon for the hidden matrices."""
     return replace(system, tables={**system.tables, "optimiser": FOR_HIDDEN}, steps_of="")
 
 
@@ -363,4 +357,4 @@ SYSTEMS = {
     "hpctrain SlowMo in int4, every 32": SLOWMO_IN_FEW_BITS,
     "hpctrain SlowMo in int4, every 32, Muon": with_muon(SLOWMO_IN_FEW_BITS),
 }
-"""A name in a log stands for one definition: another definition is another run."""
+"""All systems by name. A logged run is only reused while its system's definition is unchanged."""

@@ -1,9 +1,9 @@
-"""hpctrain with its ranks as threads of one process: the arithmetic of a run under MPI.
+"""Run hpctrain with its ranks as threads of one process, with the same arithmetic as under MPI.
 
     python -m benchmarks.convergence.peers.threads CONFIG --out FOLDER --ranks 4 [--per-node 2]
 
-One rank computes at a time, so a run takes one core; on a machine
-with fewer cores than ranks that is faster than processes which wait for each other.
+One rank computes at a time, so a run uses one core. With fewer cores than ranks that is faster than
+processes that wait for each other.
 """
 
 from __future__ import annotations

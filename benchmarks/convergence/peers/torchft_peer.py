@@ -1,4 +1,4 @@
-"""torchft's DiLoCo over Gloo, as its pages say; each rank is a replica group of its own.
+"""Baseline: torchft's DiLoCo over Gloo, as documented, with one replica group per rank.
 
 Needs `pip install torchft "opentelemetry-sdk==1.39.*"`: torchft 0.2.0 cannot be imported with 1.46.
 Rank 0 runs its lighthouse, and each rank a manager and a store.
@@ -15,8 +15,8 @@ from datetime import timedelta
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
 
+from benchmarks.convergence.peers.ddp_peer import allreduce_sum, init_gloo
 from benchmarks.convergence.peers.workload import Workload, arguments
 
 LIMIT = timedelta(seconds=600)
@@ -28,20 +28,17 @@ def main() -> None:
     from torchft.local_sgd import DiLoCo
 
     args = arguments(
-        every={"type": int, "default": 32, "help": "steps between two meetings"},
-        address={"default": "127.0.0.1", "help": "of the first rank's node"},
+        every={"type": int, "default": 32, "help": "steps between two synchronization rounds"},
+        address={"default": "127.0.0.1", "help": "address of rank 0's node"},
         port={"type": int, "default": 29513},
     )
-    rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
-    size = int(os.environ["OMPI_COMM_WORLD_SIZE"])
-    where = f"tcp://{args.address}:{args.port}"
-    dist.init_process_group("gloo", init_method=where, rank=rank, world_size=size)
+    rank, size = init_gloo(args)
     host = "127.0.0.1" if args.address == "127.0.0.1" else socket.gethostname()
-    told = [None]
+    lighthouse_url = [None]
     if rank == 0:
         lighthouse = LighthouseServer(bind="0.0.0.0:0", min_replicas=size)
-        told = [f"http://{args.address}:{lighthouse.address().rpartition(':')[2]}"]
-    dist.broadcast_object_list(told)
+        lighthouse_url = [f"http://{args.address}:{lighthouse.address().rpartition(':')[2]}"]
+    dist.broadcast_object_list(lighthouse_url)
     store = dist.TCPStore("0.0.0.0", 0, is_master=True, wait_for_workers=False)
     work = Workload(args, rank, size)
     inner = work.optimizer()
@@ -58,18 +55,13 @@ def main() -> None:
         world_size=1,
         store_addr=host,
         store_port=store.port,
-        lighthouse_addr=told[0],
+        lighthouse_addr=lighthouse_url[0],
         replica_id=str(rank),
         hostname=host,
         init_sync=False,
     )
-
-    def total(numbers: Tensor) -> Tensor:
-        dist.all_reduce(numbers)
-        return numbers
-
     with DiLoCo(manager, [work.model], inner, outer, sync_every=args.every):
-        for inputs, targets in work.steps(inner, total, replicas=True):
+        for inputs, targets in work.steps(inner, allreduce_sum, replicas=True):
             inner.zero_grad()
             work.loss(work.model(inputs), targets).backward()
             work.clip()

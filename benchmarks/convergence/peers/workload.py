@@ -1,7 +1,7 @@
-"""What all peers share: the model, data, sample order and lr of an hpctrain configuration.
+"""The model, data, sample order and learning rate of an hpctrain configuration, for baselines.
 
-Only the exchange is a peer's own. `steps` yields each step's share of the batch, evaluates between
-steps, and stops when the target was held twice in a row or an evaluation is not finite.
+A baseline supplies only the gradient exchange. `steps` yields each step's local batch, evaluates
+between steps, and stops when the target is met twice in a row or an evaluation is not finite.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from hpctrain.trainer.rng_state import RandomState
 from hpctrain.transport.threads import run_threads
 
 
-def arguments(**more: dict[str, Any]) -> argparse.Namespace:
-    """The command line of a peer; `more` are options of its own."""
+def arguments(**extra: dict[str, Any]) -> argparse.Namespace:
+    """Parse a baseline's command line; `extra` defines its additional options."""
     parser = argparse.ArgumentParser()
     parser.add_argument("config", help="a TOML file of hpctrain; its [exchange] is not read")
-    parser.add_argument("--out", type=Path, required=True, help="what rank 0 writes at the end")
+    parser.add_argument("--out", type=Path, required=True, help="result file that rank 0 writes")
     parser.add_argument("--target", type=Target.parse, default=None)
     parser.add_argument("--evaluate-from", type=int, default=0, help="first step to evaluate at")
-    for name, options in more.items():
+    for name, options in extra.items():
         parser.add_argument(f"--{name.replace('_', '-')}", **options)
     return parser.parse_args()
 
 
 def link_bytes() -> int:
-    """Bytes sent over eth0 of this network namespace; 0 where there is none."""
+    """Return the bytes sent over eth0 in this network namespace; 0 if there is no eth0."""
     for line in Path("/proc/net/dev").read_text().splitlines():
         name, _, numbers = line.strip().partition(":")
         if name == "eth0":
@@ -53,7 +53,7 @@ def link_bytes() -> int:
 
 
 class Workload:
-    """One rank's training, without the exchange."""
+    """One rank's training loop, without the gradient exchange."""
 
     def __init__(self, args: argparse.Namespace, rank: int, size: int) -> None:
         self.run = load(args.config).run
@@ -68,7 +68,7 @@ class Workload:
         self._bytes: list[int] = []
 
     def optimizer(self) -> torch.optim.Optimizer:
-        """torch's own, with the run's settings."""
+        """Create the torch optimizer that matches the run's configuration."""
         config, lr = self.run.optimiser, self.run.lr.base
         if isinstance(config, AdamW):
             parameters = list(self.model.parameters())
@@ -94,18 +94,18 @@ class Workload:
         )
 
     def clip(self) -> None:
-        """Shorten the averaged gradient where the run asks for it; it must be complete."""
-        longest = self.run.optimiser.clip_norm
-        if longest is not None:
-            torch.nn.utils.clip_grad_norm_(self.model.parameters(), longest)
+        """Clip the gradient norm if the run is configured to; call it after the all-reduce."""
+        max_norm = self.run.optimiser.clip_norm
+        if max_norm is not None:
+            torch.nn.utils.clip_grad_norm_(self.model.parameters(), max_norm)
 
     @property
     def clips(self) -> bool:
-        """Whether `clip` does anything."""
+        """True if the run clips gradients."""
         return self.run.optimiser.clip_norm is not None
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Mean over this rank's samples (and their tokens)."""
+        """Return the mean cross-entropy over this rank's samples and their tokens."""
         return F.cross_entropy(outputs.flatten(0, -2), targets.flatten())
 
     def steps(
@@ -115,12 +115,12 @@ class Workload:
         *,
         replicas: bool = False,
     ) -> Iterator[tuple[Tensor, Tensor]]:
-        """(inputs, targets) of each step.
+        """Yield the (inputs, targets) of each step, timing and evaluating in between.
 
         Args:
-            optimizer: Its step size is set before each step.
-            total: Sums a tensor over ranks.
-            replicas: Whether parameters differ between ranks; evaluations are at their average.
+            optimizer: Its learning rate is set before each step.
+            total: Sums a tensor over all ranks.
+            replicas: True if parameters differ between ranks; their average is then evaluated.
         """
         run, train = self.run, self._data.train
         assert run.train.steps is not None
@@ -154,18 +154,18 @@ class Workload:
 
     @contextmanager
     def _average(self, total: Callable[[Tensor], Tensor]) -> Iterator[None]:
-        """The average of all ranks' parameters inside the block, then this rank's own again."""
+        """Load the average of all ranks' parameters for the block, then restore the local ones."""
         parameters = list(self.model.parameters())
-        own_P = parameters_to_vector(parameters).detach()
-        vector_to_parameters(total(own_P / self._size), parameters)
+        local_P = parameters_to_vector(parameters).detach()
+        vector_to_parameters(total(local_P / self._size), parameters)
         try:
             yield
         finally:
-            vector_to_parameters(own_P, parameters)
+            vector_to_parameters(local_P, parameters)
 
     @torch.no_grad()
     def _evaluate(self, step: int, total: Callable[[Tensor], Tensor]) -> None:
-        """Mean loss and accuracy over the held-out set, each rank its share of it."""
+        """Record the mean validation loss and accuracy, with the set sharded over the ranks."""
         test, spec = self._data.test, self._data.spec
         sums = torch.zeros(2, dtype=torch.float64)
         self.model.eval()
