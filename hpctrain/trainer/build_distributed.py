@@ -1,4 +1,4 @@
-"""Builds what joins ranks: the exchange of each replica, and the rules that reconcile replicas."""
+"""Builds the communicating parts of a run: the gradient exchange and the replicas' sync rules."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from hpctrain.transport.dense_reducer import make_reducer, prepare_horovod
 from hpctrain.transport.hierarchy import Levels
 
 if TYPE_CHECKING:
-    from hpctrain.config.run_config import Run  # which loads the tables of all rooms
+    from hpctrain.config.run_config import Run  # importing it would load every package's config
 
 
 def find_scopes(run: Run, comm: Communicator) -> Scopes:
-    """Collective. What each scope of the configuration means on these ranks.
+    """Return a function that maps a scope, such as "node", to the group of each rank. Collective.
 
     Raises:
-        UsageError: the groups do not fit the ranks, or the switches are unknown.
+        UsageError: The groups do not fit the ranks, or the network switches are unknown.
     """
     return partial(Levels.of(comm, os.environ).scope, groups=run.topology.groups)
 
@@ -46,10 +46,10 @@ def find_scopes(run: Run, comm: Communicator) -> Scopes:
 def connect(
     run: Run, comm: Communicator, flat: FlatModel, scopes: Scopes
 ) -> tuple[Replicas, Exchange, Optimiser | AppliedUpdate]:
-    """Collective. The exchange of a replica's ranks, and the optimiser that takes what it gives.
+    """Divide the ranks into replicas, and build the gradient exchange and optimizer. Collective.
 
     Raises:
-        HpctrainError: the exchange does not fit these ranks.
+        HpctrainError: The exchange does not fit these ranks.
     """
     device = flat.params_P.device
     replicas = Replicas.make(comm, scopes(run.exchange.scope))
@@ -70,71 +70,78 @@ def connect(
         if groups := run.exchange.horovod_groups(replicas.of_rank, comm.topology.node_of):
             prepare_horovod(comm, groups, run.watchdog.warn_s)
         exchange = run.exchange.build(context)
-    optimiser = (
+    optimizer = (
         AppliedUpdate() if exchange.gives == "update" else run.optimiser.build(flat, exchange.shard)
     )
-    optimiser.divide(replicas.inside)
-    return replicas.with_parties(comm, exchange.state()), exchange, optimiser
+    optimizer.divide(replicas.inside)
+    return replicas.with_parties(comm, exchange.state()), exchange, optimizer
 
 
 def make_rules(
-    tables: Sequence[SyncConfig],
+    configs: Sequence[SyncConfig],
     scopes: Scopes,
     replicas: Replicas,
     comm: Communicator,
     flat: FlatModel,
-    optimiser: Optimiser | AppliedUpdate,
+    optimizer: Optimiser | AppliedUpdate,
     make_context: Callable[..., RuleContext],
     make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,
     held: Held | None = None,
 ) -> Rules:
-    """Collective. Rules at work, of a run or of a loop of one's own.
+    """Build the sync rules of a configured run or a custom training loop. Collective.
 
     Args:
-        tables: The rules, the innermost scope first.
-        scopes: What their scopes mean on the ranks of `comm`.
-        replicas: Among these ranks.
+        configs: The configuration of each rule, the innermost scope first.
+        scopes: Maps a scope to the group of each rank of `comm`.
+        replicas: The replicas among these ranks.
         comm: The ranks.
         flat: The model.
-        optimiser: Whose memory may travel.
-        make_context: `RuleContext`, but for members, payload and probe.
-        make_probe: Makes a probe of so many samples.
-        held: As of `TravellingVector`.
+        optimizer: Its state is mixed or reset if a rule's `momentum` says so.
+        make_context: Creates a `RuleContext` from the replica group, the payload and the probe.
+        make_probe: Creates the function that computes the loss on a number of probe samples.
+        shard_source: Provides the parameters of a sharded model; see `TravellingVector`.
 
     Raises:
-        ConfigError: a rule's scope cuts a replica, or some replicas never meet.
+        ConfigError: A rule's scope splits a replica, or some replicas are never synchronized.
     """
-    groups = rule_groups([table.scope for table in tables], scopes, comm.topology, replicas.of_rank)
-    running = []
-    for number, (table, group_of) in enumerate(zip(tables, groups, strict=True)):
-        travels = optimiser.vectors if table.momentum == "mix" else {}
-        forget = optimiser.reset if table.momentum == "reset" else None
-        payload = TravellingVector(flat, travels, replicas.inside, table.buffers, forget, held)
+    groups = rule_groups(
+        [config.scope for config in configs], scopes, comm.topology, replicas.of_rank
+    )
+    rules = []
+    for number, (config, group_of) in enumerate(zip(configs, groups, strict=True)):
+        mixed_state = optimizer.vectors if config.momentum == "mix" else {}
+        reset_state = optimizer.reset if config.momentum == "reset" else None
+        payload = TravellingVector(
+            flat, mixed_state, replicas.inside, config.buffers, reset_state, held
+        )
         members = ReplicaGroup(comm, replicas.of_rank, group_of, payload.size)
-        count = table.probe_samples_wanted
+        count = config.probe_samples_wanted
         probe = make_probe(count) if make_probe and count else None
-        rule = table.build(make_context(members, payload, probe=probe))
-        running.append(NamedRule(f"{number}_{table.label}", rule, payload))
-    return Rules(running)
+        rule = config.build(make_context(members, payload, probe=probe))
+        rules.append(NamedRule(f"{number}_{config.label}", rule, payload))
+    return Rules(rules)
 
 
 def reserve_probe(run: Run, data: DataSets) -> tuple[Samples, Samples | None]:
-    """Local. The samples to train on, and those set aside to compare replicas on, if a rule asks.
+    """Return the training set and the probe set on which a rule compares replicas, if any. Local.
 
     Raises:
-        ConfigError: nothing would be left to train on.
+        ConfigError: No samples would be left to train on.
     """
-    wanted = max((rule.probe_samples_wanted for rule in run.sync), default=0)
-    if not wanted:
+    count = max((rule.probe_samples_wanted for rule in run.sync), default=0)
+    if not count:
         return data.train, None
-    return reserve(data.train, wanted, run.seed)
+    return reserve(data.train, count, run.seed)
 
 
 def probe_forward(
-    flat: FlatModel, spec: Spec, probe: Samples, inside: Communicator, count: int
+    flat: FlatModel, spec: Spec, probe: Samples, replica_comm: Communicator, count: int
 ) -> Callable[[], tuple[float, int]]:
-    """Local. This rank's share of a pass over the first `count` probe samples: losses, samples."""
-    start, stop = shard_bounds(count, inside.rank, inside.size)
+    """Return a function that evaluates this rank's share of the first `count` probe samples.
+
+    The function returns the sum of the losses and the number of samples. Local.
+    """
+    start, stop = shard_bounds(count, replica_comm.rank, replica_comm.size)
     inputs, targets = probe.batch(np.arange(start, stop), epoch=0)
     device = flat.params_P.device
     inputs, targets = inputs.to(device), targets.to(device)

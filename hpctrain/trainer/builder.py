@@ -1,6 +1,6 @@
-"""Builds a run from its configuration.
+"""Builds the `Trainer` of a configured run, and resumes it from its checkpoint.
 
-In order of dependency: folder, device, data, model, session, record.
+The order follows the dependencies: run folder, device, data, model, components, metrics file.
 """
 
 from __future__ import annotations
@@ -29,12 +29,13 @@ from hpctrain.models.loss import require_classes
 from hpctrain.models.warm_start import start_from
 from hpctrain.runs.io_timeout import doing, told
 from hpctrain.runs.lock.open_run import claimed
+from hpctrain.trainer.context import TrainingContext
 from hpctrain.trainer.cpu_affinity import find_cores
 from hpctrain.trainer.device_setup import choose_device, choose_threads, numerics
 from hpctrain.trainer.rng_state import RandomState
 from hpctrain.trainer.run_manager import Keeper
-from hpctrain.trainer.session import Session
 from hpctrain.trainer.startup_banner import begin
+from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.abort import exit_code_of
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.watchdog import Watchdog
@@ -44,33 +45,34 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Options:
-    """What one start of a run is told beside its configuration."""
+    """The command-line options of one attempt of a run, which are not part of its configuration."""
 
     out: Path | None = None
-    """The run folder; None: the next free runs/NAME-NNN."""
+    """The run folder; None for the next free runs/NAME-NNN."""
     resume: str = "never"
-    """"auto", "never", or the folder of the run to continue."""
+    """One of "auto" and "never", or the folder of the run to resume."""
     walltime_s: float | None = None
-    """Save and stop before so many seconds have passed since the start."""
+    """Write a checkpoint and stop before this many seconds have passed since the process started.
+    """
     dry_run: bool = False
-    """Build everything, take one batch, write no file."""
+    """Build all components, but lock no folder and write no file."""
 
 
 @dataclass(frozen=True)
 class World:
-    """The ranks, and what only their transport can tell or do."""
+    """The communicator of all ranks, with the callbacks that only its transport can provide."""
 
     comm: Communicator
     facts: Callable[[], dict[str, str]] = dict
-    """For env.json."""
+    """Returns the transport's versions and settings for env.json."""
     abort: Callable[[int], object] = os._exit
-    """Ends all ranks with an exit code."""
+    """Terminates all ranks with an exit code."""
     before_abort: Callable[[Callable[[int], None]], object] = lambda call: None
-    """Takes what is called with the exit code before that."""
+    """Registers a callback that receives the exit code before an abort."""
 
 
 @contextmanager
-def open_session(loaded: Loaded, world: World, options: Options) -> Iterator[Session]:
+def open_trainer(loaded: Loaded, world: World, options: Options) -> Iterator[Trainer]:
     """Collective. Everything a run needs, ready for its first or next step.
 
     Only local things are undone when an exception passes through: other ranks may not be coming.
@@ -103,75 +105,79 @@ def open_session(loaded: Loaded, world: World, options: Options) -> Iterator[Ses
         data = load_data(run.model_copy(update={"data": table}), comm)
         random = RandomState(run.seed, comm.rank)
         flat = build_model(run, data, device, random, comm, starts=keeper.found is None)
-        session = Session(run, comm, data, random, flat, watchdog, keeper)
-        exchange = session.exchange
+        ctx = TrainingContext(run, comm, data, random, flat, watchdog, keeper)
+        trainer, exchange = Trainer(ctx), ctx.exchange
         watchdog.expect_steps(
             exchange.bucket_names, lambda: exchange.current, own_pace=run.own_pace
         )
-        resume(session)
+        resume(trainer)
         if comm.rank == 0:
-            begin(session, loaded, world.facts(), cores)
+            begin(trainer, loaded, world.facts(), cores)
         if keeper.claimed_run:
-            # Kept as long as the process, so it may hold no tensors.
-            world.before_abort(partial(session.journal.cut_short, session.clock))
-            keeper.saves.reserve(session.parts())
+            # This callback lives as long as the process, so it must not refer to tensors.
+            world.before_abort(partial(ctx.logger.cut_short, ctx.clock))
+            keeper.saves.reserve(trainer.state_dict())
         flat.train()
         try:
-            yield session
+            yield trainer
         except BaseException as error:
-            session.journal.end(session.clock, exit_code_of(error))
+            ctx.logger.end(ctx.clock, exit_code_of(error))
             raise
         watchdog.close()
         exchange.close()
-        session.loader.close()
+        ctx.loader.close()
         data.close()
 
 
 def keep(
-    loaded: Loaded, comm: Communicator, options: Options, local: ExitStack, watchdog: Watchdog
+    loaded: Loaded, comm: Communicator, options: Options, cleanup: ExitStack, watchdog: Watchdog
 ) -> tuple[Loaded, Keeper]:
-    """Collective. Claim the run folder; the configuration as the run in it has it.
+    """Lock the run folder, and return the configuration to use and the run manager. Collective.
 
     Raises:
-        HpctrainError: the folder is taken or cannot be written, or holds a run that does not fit.
+        HpctrainError: The folder is locked or not writable, or holds a run with other settings.
     """
     claimed_run = None
     if not options.dry_run:
-        claimed_run = local.enter_context(
+        claimed_run = cleanup.enter_context(
             claimed(loaded.run.name, options.out, options.resume, comm)
         )
         if claimed_run.checkpoint and loaded.source.startswith("embedded"):
-            # Nobody named a configuration: the run keeps its own.
+            # No configuration was named, so the resumed run keeps the one in its folder.
             loaded = load(config_of(claimed_run.folder.path), loaded.overrides)
-        if comm.rank == 0:  # before minutes of loading
+        if comm.rank == 0:  # fails before the data are loaded, which can take minutes
             require_same_settings(claimed_run.folder.path, loaded)
         if claimed_run.checkpoint:
             loaded = replace(loaded, run=as_begun(loaded.run, claimed_run.folder.path))
-    keeper = Keeper(comm, claimed_run, loaded.run.checkpoint, options.walltime_s, local, watchdog)
-    return loaded, keeper
+    run_manager = Keeper(
+        comm, claimed_run, loaded.run.checkpoint, options.walltime_s, cleanup, watchdog
+    )
+    return loaded, run_manager
 
 
-def resume(session: Session) -> None:
-    """Collective. Go on where the run folder's checkpoint was taken, if it has one."""
-    keeper, random = session.keeper, session.random
-    random.seed_rank(0)
-    if keeper.claimed_run:
+def resume(trainer: Trainer) -> None:
+    """Seed each rank, and restore the run folder's checkpoint if there is one. Collective."""
+    ctx, run_manager, rng = trainer.ctx, trainer.ctx.run_manager, trainer.ctx.rng
+    rng.seed_rank(0)
+    if run_manager.claimed_run:
         checked = ("model", "average", "optimiser")
-        keeper.require_finite(session.parts(), checked, may_recover=session.rules.mends)
-    if found := keeper.found:
-        session.load(keeper.restored(session.parts(), lazy=("model", "optimiser", "average")))
-        if found.size != session.comm.size:
-            random.seed_rank(session.clock.samples)
-    metrics = keeper.claimed_run.folder.metrics if keeper.claimed_run else None
-    session.best.remember(metrics, session.clock.step, session.comm)
+        run_manager.require_finite(trainer.state_dict(), checked, may_recover=ctx.sync_rules.mends)
+    if checkpoint := run_manager.found:
+        trainer.load_state_dict(
+            run_manager.restored(trainer.state_dict(), lazy=("model", "optimiser", "average"))
+        )
+        if checkpoint.size != ctx.comm.size:
+            rng.seed_rank(ctx.clock.samples)
+    metrics = run_manager.claimed_run.folder.metrics if run_manager.claimed_run else None
+    trainer.evaluator.early_stopping.remember(metrics, ctx.clock.step, ctx.comm)
 
 
 def load_data(run: Run, comm: Communicator) -> DataSets:
-    """Collective. One copy for each node, from its own disk where `data.stage` asks for that.
+    """Load the data sets once per node, from its local disk if `data.stage` is set. Collective.
 
     Raises:
-        ConfigError: a key of [data] does not fit.
-        DataError: data are missing or damaged, or nodes hold different ones.
+        ConfigError: A key of [data] does not fit the files.
+        DataError: Data are missing or damaged, or differ between nodes.
     """
     with told(f"reading the data: {run.data.described()}"):
         node = comm.node()
@@ -186,20 +192,20 @@ def build_model(
     run: Run,
     data: DataSets,
     device: torch.device,
-    random: RandomState,
+    rng: RandomState,
     comm: Communicator,
     *,
     starts: bool = True,
 ) -> FlatModel:
-    """Collective. The model with equal parameters on all ranks.
+    """Build the model and broadcast rank 0's initial parameters. Collective.
 
-    `starts`: whether `model.start` is read; a checkpoint will follow where it is not.
+    `warm_start` is False if a checkpoint will be restored, which makes `model.start` needless.
 
     Raises:
-        ConfigError: the model does not fit the data, or `model.start` not the model.
-        DataError: `model.start` cannot be read, or there is one class only.
+        ConfigError: The model does not fit the data, or `model.start` does not fit the model.
+        DataError: `model.start` cannot be read, or the data have only one class.
     """
-    random.seed_model()
+    rng.seed_model()
     dtype = torch.float64 if run.train.dtype == "float64" else torch.float32
     module = run.model.build(data.spec)
     require_classes(module, data)
@@ -215,5 +221,5 @@ def build_model(
 
 
 def _fixed_shapes(run: Run) -> bool:
-    """Whether the batches of a run have few shapes. Local."""
+    """Return True if the run's batches have only a few different shapes. Local."""
     return not (run.batch.adaptive or getattr(run.data, "collate", None))

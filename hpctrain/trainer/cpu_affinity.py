@@ -1,4 +1,4 @@
-"""The processor cores of a rank, as its launcher has dealt them out."""
+"""Finds the CPU cores to which the launcher has bound each rank."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ _MOST_READERS = 16
 
 @dataclass(frozen=True)
 class Cores:
-    """Logical processors of a node."""
+    """The numbers of logical CPU cores that a rank and its node may use."""
 
     share: int
-    """This rank's, where several ranks may use the same ones."""
+    """This rank's share of the cores; a core that several ranks may use is divided among them."""
     bound: int
-    """Those that the node's ranks may use."""
+    """The cores to which the ranks of the node are bound."""
     there: int
-    """Those that they could use."""
+    """The cores that the ranks of the node could use without the binding."""
 
     @property
     def readers(self) -> int:
-        """How many processes may read data beside a rank that computes on a GPU."""
+        """The number of data-loading processes that fit beside a rank that computes on a GPU."""
         return min(max(self.share - 1, 1), _MOST_READERS)
 
     @property
     def remark(self) -> str:
-        """For people: that the launcher leaves some idle; "" where it does not."""
+        """A warning if the launcher's binding leaves cores idle; otherwise ""."""
         if self.bound >= self.there:
             return ""
         return (
@@ -40,17 +40,17 @@ class Cores:
 
 
 def find_cores(comm: Communicator) -> Cores:
-    """Collective over the node."""
-    own = sorted(os.sched_getaffinity(0))
-    users = Counter(core for cores in comm.node().allgather_json(own) for core in cores)
-    share = int(sum(1 / users[core] for core in own) + 1e-6)
+    """Gather the CPU affinity of the node's ranks and return this rank's share. Collective."""
+    local_cores = sorted(os.sched_getaffinity(0))
+    users = Counter(core for cores in comm.node().allgather_json(local_cores) for core in cores)
+    share = int(sum(1 / users[core] for core in local_cores) + 1e-6)
     return Cores(max(1, share), len(users), max(len(users), _of_launcher()))
 
 
 def _of_launcher() -> int:
-    """Local. What `mpirun` or its daemon may use, which has started this process; 0: not known.
+    """Return the number of cores of the parent mpirun or its daemon; 0 if unknown. Local.
 
-    SLURM binds ranks to what was asked for, and its own daemon is bound to nothing.
+    Under SLURM it is unknown: ranks are bound as requested, and the daemon is not bound at all.
     """
     if launch_from_environment().family in ("none", "slurm"):
         return 0

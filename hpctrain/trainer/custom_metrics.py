@@ -1,4 +1,4 @@
-"""`evaluate.metrics`: numbers of one's own over the whole held-out set."""
+"""Computes the user's own metrics (`evaluate.metrics`) over the whole validation set."""
 
 from __future__ import annotations
 
@@ -15,74 +15,77 @@ from hpctrain.config_base import load_function
 from hpctrain.data.nested_batch import Nested, Part, map_tensors, tensors_of
 from hpctrain.errors import ConfigError
 from hpctrain.models.loss import arguments, dtype_of, floats_as, without_gradient
-from hpctrain.trainer.session import Session
+from hpctrain.trainer.context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 
 
 class OwnMetrics:
-    """What `evaluate.metrics` finds, from a pass through the held-out set that others need too.
+    """Collects outputs and targets during a validation pass, and calls the user's metric function.
 
-    Its function sees all outputs and targets in the order of the set, on rank 0. So what is no mean
-    over samples (F1, AUC, perplexity) does not depend on the number of ranks.
+    The function receives all outputs and targets in the order of the data set, on rank 0. So
+    metrics that are not a mean over samples (F1, AUC, perplexity) do not depend on the world size.
     """
 
-    def __init__(self, session: Session) -> None:
-        self._session, self._wanted = session, session.run.evaluate.metrics
+    def __init__(self, ctx: TrainingContext) -> None:
+        self._ctx, self._wanted = ctx, ctx.config.evaluate.metrics
         self._seen: list[Any] = []
 
     def see(self, inputs: Part, targets: Part) -> None:
-        """Local. Remember what the model makes of a batch, if metrics are wanted."""
+        """Store the model's outputs and the targets of a batch, if metrics are configured.
+
+        Local.
+        """
         if self._wanted:
-            with self._session.autocast():
-                outputs = _predict(self._session.flat.module, inputs, targets)
-            seen = map_tensors([outputs, _plain(targets)], _for_numpy)
-            if spread := self._session.spec.target_std:  # back to what the file says
-                mean, std = torch.tensor([self._session.spec.target_mean, spread])
-                seen = map_tensors(seen, lambda part: mean + std * part)
-            self._seen.append(seen)
+            with self._ctx.autocast():
+                outputs = _predict(self._ctx.flat.module, inputs, targets)
+            pair = map_tensors([outputs, _plain(targets)], _for_numpy)
+            if target_std := self._ctx.spec.target_std:  # undoes the standardisation of the targets
+                mean, std = torch.tensor([self._ctx.spec.target_mean, target_std])
+                pair = map_tensors(pair, lambda tensor: mean + std * tensor)
+            self._seen.append(pair)
 
     def joined(self) -> list[Any]:
-        """Local. [[outputs, targets]] of all batches together; [] where there was none.
+        """Return [[outputs, targets]] of all stored batches, or [] if there are none. Local.
 
         Raises:
-            ConfigError: the batches cannot be joined.
+            ConfigError: The batches have shapes that cannot be concatenated.
         """
-        return [_joined(self._seen, self._session)] if self._seen else []
+        return [_joined(self._seen, self._ctx)] if self._seen else []
 
     def found(self, comm: Communicator) -> dict[str, float]:
-        """Collective over `comm`, whose ranks shared the set, and equal on them.
+        """Gather all ranks' outputs and return the user's metrics on every rank. Collective.
 
         Raises:
-            ConfigError: the function returned something else than names and numbers.
+            ConfigError: The function did not return a dictionary of names and numbers.
         """
         if not self._wanted:
             return {}
         shares = _to_first(self.joined(), comm)
-        found: dict[str, float] = {}
+        metrics: dict[str, float] = {}
         if comm.rank == 0:
             function = load_function("evaluate.metrics", self._wanted, None, None)
-            found = _checked(function(*_joined(shares, self._session)), self._wanted)
-            found = self._within_limits(found)
-        return dict(comm.broadcast_json(found))
+            metrics = _checked(function(*_joined(shares, self._ctx)), self._wanted)
+            metrics = self._within_limits(metrics)
+        return dict(comm.broadcast_json(metrics))
 
     def _within_limits(self, metrics: dict[str, float]) -> dict[str, float]:
         """Return the metrics whose names are admitted, and warn of the others. Local."""
-        session = self._session
-        named = [(session.metric_names.admit(name), value) for name, value in metrics.items()]
-        for text in session.metric_names.take_warnings().values():
-            session.journal.warn(session.clock, text)
+        ctx = self._ctx
+        named = [(ctx.metric_names.admit(name), value) for name, value in metrics.items()]
+        for text in ctx.metric_names.take_warnings().values():
+            ctx.logger.warn(ctx.clock, text)
         return {name: value for name, value in named if name is not None}
 
 
 def _predict(module: torch.nn.Module, inputs: Part, targets: Part) -> Any:
     inputs = floats_as(inputs, dtype_of(module))
-    own: Callable[..., Any] | None = getattr(module, "predict", None)
-    given = arguments(inputs, targets) if own else [_plain(inputs)]
-    outputs = without_gradient(lambda: (own or module)(*given))
+    predict: Callable[..., Any] | None = getattr(module, "predict", None)
+    args = arguments(inputs, targets) if predict else [_plain(inputs)]
+    outputs = without_gradient(lambda: (predict or module)(*args))
     # The output of a Hugging Face model is a dictionary with more than its logits.
     return (
         outputs
-        if own or hasattr(module, "per_sample_loss")
+        if predict or hasattr(module, "per_sample_loss")
         else getattr(outputs, "logits", outputs)
     )
 
@@ -92,20 +95,20 @@ def _plain(part: Part) -> Any:
 
 
 def _for_numpy(tensor: Tensor) -> Tensor:
-    """Which knows neither GPUs nor bfloat16."""
+    """Return a detached CPU tensor in a dtype that NumPy has, which excludes bfloat16."""
     dtype = torch.float32 if tensor.dtype == torch.bfloat16 else tensor.dtype
     return tensor.detach().to("cpu", dtype)
 
 
-def _joined(parts: Sequence[Any], session: Session) -> Any:
-    """Equal nestings as one, along the samples; the first one's containers are taken."""
+def _joined(parts: Sequence[Any], ctx: TrainingContext) -> Any:
+    """Concatenate equally nested batches along the sample axis, in the first one's containers."""
     leaves = zip(*(tensors_of(part) for part in parts), strict=True)
-    whole = iter([_one(same, session.spec.ignore_index) for same in leaves])
-    return map_tensors(parts[0], lambda _: next(whole))
+    concatenated = iter([_one(tensors, ctx.spec.ignore_index) for tensors in leaves])
+    return map_tensors(parts[0], lambda _: next(concatenated))
 
 
 def _one(tensors: tuple[Tensor, ...], ignore_index: int | None) -> Tensor:
-    """All samples in one tensor, in which short sequences end with what does not count."""
+    """Concatenate tensors along the sample axis, padding short sequences with `ignore_index`."""
     if len({tensor.shape[1:] for tensor in tensors}) == 1:
         return torch.cat(tensors)
     if ignore_index is None:
@@ -117,40 +120,43 @@ def _one(tensors: tuple[Tensor, ...], ignore_index: int | None) -> Tensor:
     return pad_sequence(samples, batch_first=True, padding_value=ignore_index)
 
 
-def _to_first(mine: list[Any], comm: Communicator) -> list[Any]:
-    """Every rank's list, joined in rank order on rank 0; [] elsewhere."""
+def _to_first(local: list[Any], comm: Communicator) -> list[Any]:
+    """Return the lists of all ranks, joined in rank order, on rank 0; [] elsewhere. Collective."""
     packed = io.BytesIO()
-    torch.save(_unnamed(mine), packed)
+    torch.save(_unnamed(local), packed)
     payload = np.frombuffer(packed.getvalue(), np.uint8)
     sizes = comm.allgather_json(len(payload))
     if comm.rank:
         comm.isend(payload, 0).wait()
         return []
-    found = list(mine)
+    gathered = list(local)
     for rank, size in list(enumerate(sizes))[1:]:
         buffer = np.empty(size, np.uint8)
         comm.irecv(buffer, rank).wait()
-        found += torch.load(io.BytesIO(buffer.tobytes()), weights_only=True)
-    return found
+        gathered += torch.load(io.BytesIO(buffer.tobytes()), weights_only=True)
+    return gathered
 
 
 def _unnamed(tree: Any) -> Any:
-    """A nesting without classes of the user's, such as named tuples, which would need a pickle."""
+    """Replace the user's container classes, which would need a pickle, with dicts and lists."""
     if isinstance(tree, Mapping):
         return {key: _unnamed(value) for key, value in tree.items()}
     return [_unnamed(value) for value in tree] if isinstance(tree, list | tuple) else tree
 
 
-def _checked(returned: Any, wanted: str) -> dict[str, float]:
+def _checked(returned: Any, function_name: str) -> dict[str, float]:
+    """Return the metric function's result as names and floats, or raise ConfigError."""
     try:
         if not isinstance(returned, Mapping):
             raise TypeError
-        found = {str(name): float(value) for name, value in returned.items()}
+        metrics = {str(name): float(value) for name, value in returned.items()}
     except (TypeError, ValueError):
         raise ConfigError(
-            f'evaluate.metrics = "{wanted}" returned {type(returned).__name__}; it must return a '
+            f'evaluate.metrics = "{function_name}" returned {type(returned).__name__}; it must return a '
             'dictionary of names and numbers, such as {"f1": 0.8}'
         ) from None
-    if taken := [name for name in found if name in ("loss", "accuracy")]:
-        raise ConfigError(f'evaluate.metrics = "{wanted}": hpctrain measures {taken[0]} itself')
-    return found
+    if reserved := [name for name in metrics if name in ("loss", "accuracy")]:
+        raise ConfigError(
+            f'evaluate.metrics = "{function_name}": hpctrain measures {reserved[0]} itself'
+        )
+    return metrics

@@ -1,4 +1,4 @@
-"""Picks what a rank computes on and what carries its gradients: device, threads, transport."""
+"""Chooses each rank's device and CPU threads, and sets the numerical options of GPUs."""
 
 from __future__ import annotations
 
@@ -18,52 +18,52 @@ from hpctrain.transport.communicator import Communicator
 
 
 def choose_device(
-    wanted: Literal["auto", "cpu", "cuda"], comm: Communicator, *, share: bool = False
+    setting: Literal["auto", "cpu", "cuda"], comm: Communicator, *, share: bool = False
 ) -> torch.device:
-    """Collective. The CPU, or this rank's own GPU; the same kind on all ranks.
+    """Return the CPU or this rank's GPU, the same kind of device on all ranks. Collective.
 
-    "auto" takes the GPUs wherever there are any: a node with too few of them is an error and not a
-    reason to train on its processor. Where torch cannot use those that are there, it says so.
+    "auto" uses GPUs wherever there are any: a node with too few of them is an error, not a reason
+    to train on its CPU. If torch cannot use the GPUs that exist, a warning says so.
 
     Args:
-        wanted: `train.device`.
+        setting: The value of `train.device`.
         comm: All ranks.
-        share: `train.share_gpus`: ranks without a GPU of their own take one of another rank.
+        share: `train.share_gpus`: a rank without a GPU of its own shares that of another rank.
 
     Raises:
-        BackendError: on all ranks, where one of them finds no GPU of its own, or one of Intel's.
+        BackendError: On all ranks, if one of them has no GPU of its own, or an Intel GPU.
     """
-    if wanted == "cpu":
+    if setting == "cpu":
         return torch.device("cpu")
     node = comm.node()
-    seen = gpu_assignment.identities()
-    told = node.allgather_json((seen, gpu_assignment.nearest()))
-    own = gpu_assignment.share_out(*zip(*told, strict=True))[node.rank]
-    if own is None and share and seen:
-        own = node.rank % len(seen)
-    # (whether nobody sees a GPU, the first rank without one), each by its minimum.
-    found = np.array([not seen, comm.rank if own is None else comm.size], dtype=np.int32)
-    comm.allreduce(found, "min")
-    none_anywhere, without = found.tolist()
-    if wanted == "auto" and none_anywhere:
+    visible = gpu_assignment.identities()
+    node_gpus = node.allgather_json((visible, gpu_assignment.nearest()))
+    index = gpu_assignment.share_out(*zip(*node_gpus, strict=True))[node.rank]
+    if index is None and share and visible:
+        index = node.rank % len(visible)
+    # The minimum gives two facts: no rank sees a GPU, and the first rank without its own.
+    minima = np.array([not visible, comm.rank if index is None else comm.size], dtype=np.int32)
+    comm.allreduce(minima, "min")
+    none_anywhere, without = minima.tolist()
+    if setting == "auto" and none_anywhere:
         _explain_cpu(comm)
         return torch.device("cpu")
-    if own is None or without < comm.size:
+    if index is None or without < comm.size:
         raise BackendError(
-            f'train.device = "{wanted}" needs a GPU for each rank, and rank {without} on '
+            f'train.device = "{setting}" needs a GPU for each rank, and rank {without} on '
             f"{comm.topology.hosts[without]} finds none that is not another rank's. Start fewer "
             'ranks per node, ask the scheduler for more GPUs, set train.device = "cpu", or let '
             "ranks share GPUs with train.share_gpus = true"
         )
-    device = torch.device("cuda", own)
+    device = torch.device("cuda", index)
     torch.cuda.set_device(device)
     return device
 
 
 def _explain_cpu(comm: Communicator) -> None:
-    """Collective. Say that GPUs stay unused, or refuse where a run was surely meant for them."""
-    told = comm.allgather_json((gpu_assignment.has_intel(), gpu_assignment.device_files()))
-    for host, (has_intel, files) in zip(comm.topology.hosts, told, strict=True):
+    """Warn that GPUs exist which torch cannot use, or raise if they are Intel's. Collective."""
+    hardware = comm.allgather_json((gpu_assignment.has_intel(), gpu_assignment.device_files()))
+    for host, (has_intel, files) in zip(comm.topology.hosts, hardware, strict=True):
         if has_intel:
             raise BackendError(f"{host} has {gpu_assignment.INTEL}; {gpu_assignment.ON_PROCESSORS}")
         if gpu_assignment.are_intel(files) and comm.rank == 0:
@@ -79,15 +79,15 @@ def _explain_cpu(comm: Communicator) -> None:
 
 
 def require_equal_gpus(comm: Communicator, device: torch.device, kind: str) -> None:
-    """Collective. Refuse GPUs of several models: they make other normal numbers of one seed.
+    """Check that all GPUs are one model, since models draw different random numbers. Collective.
 
     Args:
-        comm: Ranks that must draw the same numbers.
-        device: This rank's.
-        kind: Of the regulariser that draws them.
+        comm: The ranks that must draw the same numbers.
+        device: This rank's device.
+        kind: The kind of the regularizer that draws them, for the message.
 
     Raises:
-        BackendError: on all ranks.
+        BackendError: On all ranks, if the models differ.
     """
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else ""
     names = sorted(set(comm.allgather_json(name)))
@@ -101,13 +101,13 @@ def require_equal_gpus(comm: Communicator, device: torch.device, kind: str) -> N
 
 @contextmanager
 def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Iterator[None]:
-    """Local. How exactly, and how repeatably, a GPU computes.
+    """Set TF32, deterministic algorithms and cuDNN autotuning inside the block. Local.
 
-    With `fixed_shapes` cuDNN chooses its kernels by trying them, which it does anew for each shape.
-    What a run may leave as it is, and the number of threads, are afterwards as before.
+    With `fixed_shapes` cuDNN benchmarks its kernels, which it repeats for each new shape. These
+    settings and the number of threads are restored afterwards.
 
     Raises:
-        ConfigError: half precision, and nobody said that it is wanted on a CPU.
+        ConfigError: Reduced precision is configured, and `train.device = "auto"` chose the CPU.
     """
     if train.precision != "float32" and train.device == "auto" and device.type == "cpu":
         raise ConfigError(
@@ -115,10 +115,10 @@ def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Itera
             'to "float32", or say train.device = "cpu" with "bfloat16"'
         )
     deterministic, threads = torch.get_deterministic_debug_mode(), torch.get_num_threads()
-    tries = torch.backends.cudnn.benchmark
-    torch.backends.cudnn.benchmark = (tries or fixed_shapes) and not train.deterministic
+    autotunes = torch.backends.cudnn.benchmark
+    torch.backends.cudnn.benchmark = (autotunes or fixed_shapes) and not train.deterministic
     if train.deterministic:
-        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # else its sums may differ
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
         torch.use_deterministic_algorithms(True)
     try:
         with _tf32(allowed=train.precision != "float32"):
@@ -126,7 +126,7 @@ def numerics(train: Train, device: torch.device, *, fixed_shapes: bool) -> Itera
     finally:
         torch.set_deterministic_debug_mode(deterministic)
         torch.set_num_threads(threads)
-        torch.backends.cudnn.benchmark = tries
+        torch.backends.cudnn.benchmark = autotunes
 
 
 @contextmanager
@@ -163,13 +163,13 @@ def _tf32(*, allowed: bool) -> Iterator[None]:
 
 
 def unused_speed(train: Train, device: torch.device) -> str | None:
-    """For people: what would make a run on a GPU faster; None where all is used. Local."""
+    """Return the unused settings that would speed up a run on a GPU, or None. Local."""
     if device.type == "cpu":
         return None
     keys = []
     amd = torch.version.hip is not None
-    has_units = amd or torch.cuda.get_device_capability(device) >= (8, 0)  # of these formats
-    if train.precision == train.dtype == "float32" and has_units:
+    has_tensor_cores = amd or torch.cuda.get_device_capability(device) >= (8, 0)  # for bfloat16
+    if train.precision == train.dtype == "float32" and has_tensor_cores:
         other = "" if amd else ' (or "tf32")'
         keys.append(f'train.precision = "bfloat16"{other} for its matrix units')
     if not train.compile:
@@ -178,22 +178,22 @@ def unused_speed(train: Train, device: torch.device) -> str | None:
 
 
 def describe_device(device: torch.device) -> str:
-    """For people: the device, and whether GPUs stay unused. Local."""
+    """Return the device's name for the banner, with a hint if GPUs stay unused. Local."""
     idle = device.type == "cpu" and torch.cuda.device_count() > 0
     return f'{device} (there are GPUs: train.device = "auto" takes them)' if idle else str(device)
 
 
 def choose_threads(configured: int | None, comm: Communicator) -> int:
-    """Collective over the node. Torch threads of this rank, set and returned.
+    """Set and return the number of torch threads of this rank. Collective over the node.
 
-    Without a setting: OMP_NUM_THREADS, else this rank's part of the cores that it may use. A
-    launcher may have bound ranks apart, or left all of them all cores of the job.
+    The default is OMP_NUM_THREADS, or else this rank's share of the cores that it may use. A
+    launcher may have bound each rank to its own cores, or left all cores of the job to all ranks.
     """
-    mine = sorted(os.sched_getaffinity(0))
-    cores_of_all = comm.node().allgather_json(mine)
+    local_cores = sorted(os.sched_getaffinity(0))
+    cores_of_all = comm.node().allgather_json(local_cores)
     if configured is None and "OMP_NUM_THREADS" in os.environ:
         return torch.get_num_threads()
     users = Counter(core for cores in cores_of_all for core in cores)
-    threads = configured or max(1, int(sum(1 / users[core] for core in mine) + 1e-6))
+    threads = configured or max(1, int(sum(1 / users[core] for core in local_cores) + 1e-6))
     torch.set_num_threads(threads)
     return threads

@@ -1,4 +1,4 @@
-"""The best evaluation of a run so far: `evaluate.keep_best` and `evaluate.patience`."""
+"""Tracks the best evaluation of a run, for `evaluate.keep_best` and `evaluate.patience`."""
 
 from __future__ import annotations
 
@@ -14,79 +14,79 @@ from hpctrain.transport.communicator import Communicator
 
 
 class Best:
-    """Equal on all ranks, since it is decided from numbers that all have.
+    """Tracks the best validation metric and counts the evaluations without improvement.
 
-    Args:
-        wanted: The table [evaluate].
+    It is identical on all ranks, because it is decided from all-reduced values.
     """
 
-    def __init__(self, wanted: Evaluate) -> None:
-        self.measure = self._wanted = wanted.keep_best
-        """`evaluate.keep_best` at the last evaluation; part of the run's state."""
-        self._name = wanted.keep_best.removeprefix("-")
-        self._sign = -1.0 if wanted.keep_best in ("loss", "rmse", f"-{self._name}") else 1.0
-        self._patience = wanted.patience
+    def __init__(self, config: Evaluate) -> None:
+        self.measure = self._wanted = config.keep_best
+        """The value of `evaluate.keep_best` at the last evaluation, which checkpoints store."""
+        self._name = config.keep_best.removeprefix("-")
+        self._sign = -1.0 if config.keep_best in ("loss", "rmse", f"-{self._name}") else 1.0
+        self._patience = config.patience
         self.value: float | None = None
         self.step = 0
         self.since = 0
-        """Evaluations without a better one."""
+        """The number of evaluations without improvement."""
         self._at = -1
-        """Step of the last evaluation: a start that goes on may repeat it."""
+        """The step of the last evaluation, which a resumed run may repeat."""
 
     def require_among(self, names: Collection[str]) -> None:
-        """Local.
-
-        Raises:
-            ConfigError: the measure is not among these.
-        """
+        """Raise ConfigError unless the tracked metric is among `names`. Local."""
         if self._name and self._name not in names:
             raise ConfigError(
                 f'evaluate.keep_best = "{self._name}": an evaluation gives {", ".join(names)}'
             )
 
     def take(self, results: Mapping[str, float], step: int) -> bool:
-        """Local. Whether these results are the best so far.
+        """Take an evaluation's results, and return True if they are the best so far. Local.
 
         Raises:
-            ConfigError: the measure is not among them.
+            ConfigError: The tracked metric is not among the results.
         """
         if not self._name:
             return False
         self.require_among(results)
-        if step == self._at:  # a start that goes on repeats it: the model may not be on disk
+        if step == self._at:  # repeated after a resume: the model may not be on disk yet
             return step == self.step
-        found, self._at, self.measure = results[self._name], step, self._wanted
-        better = self.value is None or self._sign * found > self._sign * self.value
-        if better and math.isfinite(found):
-            self.value, self.step, self.since = found, step, 0
+        value, self._at, self.measure = results[self._name], step, self._wanted
+        better = self.value is None or self._sign * value > self._sign * self.value
+        if better and math.isfinite(value):
+            self.value, self.step, self.since = value, step, 0
             return True
         self.since += 1
         return False
 
     @property
     def exhausted(self) -> bool:
-        """Whether the run's patience is over."""
+        """True if `evaluate.patience` evaluations in a row have brought no improvement."""
         return 0 < self._patience <= self.since
 
     def fields(self) -> dict[str, Any]:
-        """For the record. Local."""
+        """Return the best value and its step for the evaluation's row in the metrics file.
+
+        Local.
+        """
         if self.value is None:
             return {}
         return {"best": self.value, "best_step": self.step, "since_best": self.since}
 
-    def remember(self, record: Path | None, step: int, comm: Communicator) -> None:
-        """Collective. Go on from the record of an earlier start, if it went by the same measure.
+    def remember(self, metrics_file: Path | None, step: int, comm: Communicator) -> None:
+        """Restore the best value from the metrics file, if it tracked the same metric. Collective.
 
         Args:
-            record: On rank 0.
-            step: From which the run continues: later lines do not count.
+            metrics_file: The run's metrics.jsonl; only rank 0 reads it.
+            step: The step from which the run resumes; later rows are ignored.
             comm: All ranks.
         """
         if not self._name or self.measure != self._wanted:
             return
-        line = (last_line(record, "eval", step) if record and comm.rank == 0 else None) or {}
+        row = (
+            last_line(metrics_file, "eval", step) if metrics_file and comm.rank == 0 else None
+        ) or {}
         value, best_step, since, at = comm.broadcast_json(
-            [line.get(key) for key in ("best", "best_step", "since_best", "step")]
+            [row.get(key) for key in ("best", "best_step", "since_best", "step")]
         )
         if value is not None:
             self.value, self.step, self.since, self._at = float(value), best_step, since, at

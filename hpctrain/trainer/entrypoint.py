@@ -1,4 +1,4 @@
-"""Starting a run: from the command line (`launch`) and from Python (`hpctrain.train`)."""
+"""Starts a configured run, from the command line or from `hpctrain.train`, and finishes it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from torch import Tensor
 
 from hpctrain.config.loader import Loaded, from_mapping, load
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, ConfigError, UsageError, WriteError
-from hpctrain.loop import copied_model, dry_run, run_training
-from hpctrain.runs.checkpoint.atomic_io import reason as describe
+from hpctrain.runs.checkpoint.atomic_io import reason
 from hpctrain.runs.checkpoint.manifest import folder_name
 from hpctrain.runs.hf_model_files import (
     copy_pretrained_files,
@@ -22,10 +21,14 @@ from hpctrain.runs.hf_model_files import (
     keep_pretrained_files,
 )
 from hpctrain.runs.model_export import MODEL, export_model, write_model
-from hpctrain.trainer.builder import Options, World, open_session
-from hpctrain.trainer.memory_report import explained
-from hpctrain.trainer.session import Session
+from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.context import TrainingContext
+from hpctrain.trainer.evaluator import cpu_state_dict
+from hpctrain.trainer.memory_report import explained, report
+from hpctrain.trainer.sanity_check import sanity_check
 from hpctrain.trainer.startup_banner import data_written_anew
+from hpctrain.trainer.step import accumulate_gradients
+from hpctrain.trainer.trainer import Trainer
 from hpctrain.units import option_seconds
 
 Made = TypeVar("Made")
@@ -33,39 +36,41 @@ Made = TypeVar("Made")
 
 @dataclass(frozen=True)
 class RunOutcome:
-    """How a run ended, equal on all ranks."""
+    """The result of `hpctrain.train`, identical on all ranks."""
 
     complete: bool
     stopped_because: str | None
-    """None when complete."""
+    """The reason for an early stop, such as a signal; None if the run is complete."""
     folder: Path | None
     """The run folder; None after a dry run."""
     step: int
     samples: int
     results: dict[str, float]
-    """Of the last evaluation: loss, and accuracy or rmse where the task has one."""
+    """The metrics of the last evaluation: loss, and accuracy or rmse if the task has one."""
 
 
 def train(
     config: str | os.PathLike[str] | Mapping[str, Any] | Loaded | None = None,
     *,
-    set: Sequence[str] = (),  # noqa: A002 - the command line's word
+    set: Sequence[str] = (),  # noqa: A002 - named like --set
     out: str | os.PathLike[str] | None = None,
     resume: str = "never",
     walltime: str | float | None = None,
 ) -> RunOutcome:
-    """Train as `hpctrain train` does. Collective: call it on every rank that the launcher started.
+    """Train from a configuration, as the command `hpctrain train` does. Collective.
+
+    Call it on every rank that the launcher started.
 
     Args:
-        config: A TOML file, a dictionary of tables, or None for the embedded digits run. In a
-            dictionary your functions and classes stand as they are: {"model": {"kind": net}}.
-        set: `table.key=value` texts, as --set.
-        out: The run folder, as --out.
-        resume: "auto", "never" or a run folder, as --resume.
-        walltime: Seconds or "30m", as --walltime.
+        config: A TOML file, a dictionary of sections, or None for the built-in digits run. A
+            dictionary may hold functions and classes directly: {"model": {"kind": net}}.
+        set: Overrides of the form `section.key=value`, like --set.
+        out: The run folder, like --out.
+        resume: "auto", "never" or a run folder, like --resume.
+        walltime: The time limit, in seconds or as a text such as "30m", like --walltime.
 
     Raises:
-        HpctrainError: as the command line's messages; `error.exit_code` is its exit code.
+        HpctrainError: Any error that the command would report; `exit_code` has its exit code.
     """
     if isinstance(config, Loaded):
         loaded = config
@@ -86,10 +91,10 @@ def train(
 def parse_options(
     *, out: Path | None, resume: str, walltime: str | float | None, dry_run: bool = False
 ) -> Options:
-    """Check and convert command-line texts. Local.
+    """Validate the command-line options of an attempt and convert them. Local.
 
     Raises:
-        UsageError: a duration that is none, or a --resume that is neither a word nor a folder.
+        UsageError: --walltime is not a duration, or --resume is neither a keyword nor a folder.
     """
     walltime_s = None if walltime is None else option_seconds("--walltime", walltime)
     resume = os.path.expanduser(str(resume))
@@ -99,18 +104,13 @@ def parse_options(
 
 
 def launch(loaded: Loaded, options: Options) -> int:
-    """Collective. Start MPI, run, and translate the outcome into the process's exit code.
-
-    Args:
-        loaded: The configuration.
-        options: Folder, resume, walltime.
-    """
+    """Start MPI, train, and return the exit code of the process. Collective."""
     outcome = on_all_ranks(lambda world: run_on(world, loaded, options))
     return EXIT_COMPLETE if outcome.complete or options.dry_run else EXIT_STOPPED
 
 
 def on_all_ranks(body: Callable[[World], Made]) -> Made:
-    """Collective. Start MPI and call `body`; what escapes from it on one rank ends all ranks."""
+    """Start MPI and call `body`; an exception on any rank aborts all ranks. Collective."""
     world = _mpi_world()
     from hpctrain.transport import mpi
 
@@ -119,47 +119,57 @@ def on_all_ranks(body: Callable[[World], Made]) -> Made:
 
 
 def run_on(world: World, loaded: Loaded, options: Options) -> RunOutcome:
-    """Collective. One whole run over the ranks of `world`, whatever carries it."""
+    """Build the trainer, train, export the model and close the run's files. Collective."""
     with (
         explained(world.comm),
-        open_session(loaded, world, options) as session,
-        explained(world.comm, session),
+        open_session(loaded, world, options) as trainer,
+        explained(world.comm, trainer.ctx),
     ):
+        ctx, clock, logger = trainer.ctx, trainer.ctx.clock, trainer.ctx.logger
+        folder, results = logger.folder, trainer.evaluator.results
         if options.dry_run:
-            reason: str | None = "dry run"
-            session.journal.say(dry_run(session))
+            logger.say(_dry_run(trainer))
+            return RunOutcome(False, "dry run", folder, clock.step, clock.samples, results)
+        if ctx.comm.rank == 0 and folder:
+            tokenizer = getattr(ctx.config.data, "tokenizer", None)
+            keep_pretrained_files(folder, ctx.flat.module, tokenizer, clock.step)
+        logger.load_totals(clock)
+        stop_reason = trainer.train()
+        if ctx.comm.rank == 0 and folder:
+            for text in data_written_anew(ctx.config, folder / "env.json"):
+                logger.note(clock, text)
+        if stop_reason:
+            text = f"stopped after step {clock.step} by {stop_reason}; its checkpoint is good"
+            logger.note(clock, text)
         else:
-            if session.comm.rank == 0 and (folder := session.journal.folder):
-                tokenizer = getattr(session.run.data, "tokenizer", None)
-                keep_pretrained_files(folder, session.flat.module, tokenizer, session.clock.step)
-            session.journal.load_totals(session.clock)
-            reason = run_training(session)
-            if session.comm.rank == 0 and (folder := session.journal.folder):
-                for text in data_written_anew(session.run, folder / "env.json"):
-                    session.journal.note(session.clock, text)
-            if reason is not None:
-                step = session.clock.step
-                text = f"stopped after step {step} by {reason}; its checkpoint is good"
-                session.journal.note(session.clock, text)
-            else:
-                _export(session)
-            session.summarise(
-                _following(loaded, session, reason, world.facts().get("mpi_library", ""))
-            )
-            _close_record(session)
-            session.journal.end(session.clock, EXIT_STOPPED if reason else EXIT_COMPLETE)
-    return RunOutcome(
-        complete=reason is None,
-        stopped_because=reason,
-        folder=session.journal.folder,
-        step=session.clock.step,
-        samples=session.clock.samples,
-        results=session.results,
-    )
+            _export_final_model(ctx)
+        hints = _suggest_next_commands(loaded, folder, stop_reason, world)
+        results, totals = trainer.evaluator.results, ctx.control_plane.total(ctx.totals)
+        logger.summary(clock, results, totals, ctx.comm.ledger.source, hints)
+        try:
+            logger.close()
+        except WriteError as error:  # the run has failed, but its checkpoint may be usable
+            raise WriteError(f"{error}. {ctx.run_manager.saves.on_disk}") from None
+        logger.end(clock, EXIT_STOPPED if stop_reason else EXIT_COMPLETE)
+    return RunOutcome(not stop_reason, stop_reason, folder, clock.step, clock.samples, results)
+
+
+def _dry_run(trainer: Trainer) -> list[str]:
+    """Compute one gradient without an update, and return a report of its memory. Collective."""
+    ctx = trainer.ctx
+    sanity_check(ctx, trainer.evaluator.early_stopping, ctx.config.evaluate.batch)
+    decision = ctx.batch_controller.next(ctx.clock).decision
+    batch = ctx.loader.next(decision.batch_global, ctx.clock.samples_left)
+    accumulate_gradients(ctx, batch)
+    return [
+        f"dry run   one batch of {batch.batch_global} samples went through, and held-out ones; no "
+        "file was written",
+        *report(ctx),
+    ]
 
 
 def _mpi_world() -> World:
-    # Other libraries take an MPI that is loaded for one that has started.
+    # Imported late: other libraries assume that an MPI that is loaded has been initialized.
     from hpctrain.transport import mpi
 
     comm, guard = mpi.start(), mpi.guard()
@@ -167,30 +177,18 @@ def _mpi_world() -> World:
     return World(comm, mpi.facts, guard.abort, guard.before_abort.append)
 
 
-def _close_record(session: Session) -> None:
-    """Local.
+def _export_final_model(ctx: TrainingContext) -> None:
+    """Write model.safetensors into the folder of a complete run. Collective.
 
-    Raises:
-        WriteError: lines found no room; the run then ends as failed, and says what is good.
+    The weights come from the last step's checkpoint, or from memory if there is none.
     """
-    try:
-        session.journal.close()
-    except WriteError as error:
-        raise WriteError(f"{error}. {session.keeper.saves.on_disk}") from None
-
-
-def _export(session: Session) -> None:
-    """Collective. Put the model of a complete run beside its record.
-
-    It comes from the checkpoint of the last step, and from memory where there is none.
-    """
-    folder, step = session.journal.folder, session.clock.step
-    saved = session.keeper.saves.saved_step == step
+    folder, step = ctx.logger.folder, ctx.clock.step
+    saved = ctx.run_manager.saves.saved_step == step
     tensors: dict[str, Tensor] = {}
     if not saved:
-        with session.views.average(), session.average.in_place():
-            tensors = copied_model(session) if session.comm.rank == 0 else {}
-    if session.comm.rank != 0 or folder is None:
+        with ctx.eval_weights.average(), ctx.ema.in_place():
+            tensors = cpu_state_dict(ctx) if ctx.comm.rank == 0 else {}
+    if ctx.comm.rank != 0 or folder is None:
         return
     try:
         copy_pretrained_files(folder, folder)
@@ -200,40 +198,39 @@ def _export(session: Session) -> None:
             write_model(tensors, folder / MODEL)
     except OSError as error:
         later = "; `hpctrain export` does it later" if saved else ""
-        text = f"{MODEL} could not be written ({describe(error)}){later}"
-        session.journal.note(session.clock, text)
+        ctx.logger.note(ctx.clock, f"{MODEL} could not be written ({reason(error)}){later}")
 
 
 def mpirun(ranks: int, library: str) -> str:
-    """The words that start so many ranks on this machine, also as root, as in containers. Local.
+    """Return the mpirun command that starts ranks on this machine, even as root. Local.
 
     Args:
-        ranks: How many.
-        library: The MPI library's own name and version.
+        ranks: The number of ranks.
+        library: The name and version that the MPI library reports.
     """
-    words = ["mpirun"]
+    argv = ["mpirun"]
     if "Open MPI" in library:
-        words += ["--allow-run-as-root"] * (os.getuid() == 0)
-        # It counts cores without their second threads.
-        words += ["--oversubscribe"] * (ranks > len(os.sched_getaffinity(0)) // 2)
-    return " ".join([*words, "-n", str(ranks)])
+        argv += ["--allow-run-as-root"] * (os.getuid() == 0)
+        # Open MPI counts physical cores, not hardware threads.
+        argv += ["--oversubscribe"] * (ranks > len(os.sched_getaffinity(0)) // 2)
+    return " ".join([*argv, "-n", str(ranks)])
 
 
-def _following(loaded: Loaded, session: Session, reason: str | None, library: str) -> list[str]:
-    """What a person may want to do next."""
-    folder = quote(str(session.journal.folder))
-    if reason is not None:
-        return [f"the same command with --out {folder} --resume auto"]
-    lines = [f"hpctrain status {folder}"]
+def _suggest_next_commands(
+    loaded: Loaded, folder: Path | None, stop_reason: str | None, world: World
+) -> list[str]:
+    """Return the commands with which a user can resume or inspect the run that has ended."""
+    if stop_reason:
+        return [f"the same command with --out {quote(str(folder))} --resume auto"]
+    lines = [f"hpctrain status {quote(str(folder))}"]
     if loaded.source.startswith("embedded"):
-        lines = [
+        launcher = mpirun(4, world.facts().get("mpi_library", ""))
+        lines[:0] = [
             "hpctrain config > my.toml    # this run's configuration, to change",
-            f"{mpirun(4, library)} hpctrain train my.toml    # the same batches on four ranks",
-            *lines,
+            f"{launcher} hpctrain train my.toml    # the same batches on four ranks",
         ]
-    if session.journal.folder and (session.journal.folder / MODEL).exists():
-        model = session.journal.folder / MODEL
+    if folder and (model := folder / MODEL).exists():
         lines.append(f'model.load_state_dict(safetensors.torch.load_file("{model}"))')
-        if has_pretrained_files(model.parent):
-            lines[-1] = f'from_pretrained("{model.parent}") loads the model'
+        if has_pretrained_files(folder):
+            lines[-1] = f'from_pretrained("{folder}") loads the model'
     return lines

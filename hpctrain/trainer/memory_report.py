@@ -1,4 +1,4 @@
-"""What a run takes of its device's memory, part by part, and what would make it less."""
+"""Reports the memory that a run uses by component, and suggests settings that reduce it."""
 
 from __future__ import annotations
 
@@ -9,87 +9,93 @@ from contextlib import contextmanager
 import torch
 
 from hpctrain.errors import BackendError
-from hpctrain.trainer.session import Session
+from hpctrain.trainer.context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import size_text
 
 _NEARLY_ALL = 0.9
 
 
-def memory_by_part(session: Session) -> dict[str, int]:
-    """Local. Bytes that this rank holds between two steps."""
-    parts, vector = session.parts(), session.flat.params_P.nbytes
+def memory_by_part(ctx: TrainingContext) -> dict[str, int]:
+    """Return the bytes that this rank holds between two steps, by component. Local."""
+    states, vector_bytes = ctx.state_dict(), ctx.flat.params_P.nbytes
 
-    def held(name: str) -> int:
-        return sum(placed.tensor.nbytes for placed in parts[name].tensors.values())
+    def state_bytes(name: str) -> int:
+        return sum(placed.tensor.nbytes for placed in states[name].tensors.values())
 
     return {
-        "parameters": held("model"),
-        "gradients": vector,
-        "optimiser": held("optimiser"),
-        "exchange": held("exchange"),
-        "average": vector if session.run.train.average else 0,
+        "parameters": state_bytes("model"),
+        "gradients": vector_bytes,
+        "optimiser": state_bytes("optimiser"),
+        "exchange": state_bytes("exchange"),
+        "average": vector_bytes if ctx.config.train.average else 0,
     }
 
 
 def peak(device: torch.device) -> int:
-    """Local. Most bytes that were in use at a time: of the GPU, or of this process."""
+    """Return the peak memory use of the GPU, or of this process on a CPU, in bytes. Local."""
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device)
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
-def report(session: Session, ranks: int | None = None) -> list[str]:
-    """Local, after a step. What a rank needs, in words, and what to change where it hardly fits.
+def report(ctx: TrainingContext, ranks: int | None = None) -> list[str]:
+    """Return lines that break down the peak memory of a rank, with advice if it is tight.
+
+    Call it after a step. Local.
 
     Args:
-        session: The run.
-        ranks: That will share the work of this one, where it stands for each of them.
+        ctx: The run's components.
+        ranks: The number of ranks that this one stands in for, when it estimates a larger job.
     """
-    by_part, most, device = memory_by_part(session), peak(session.device), session.device
-    parties = ranks or session.replicas.inside.size
-    if ranks and session.run.optimiser.sharded:
-        most -= by_part["optimiser"] - by_part["optimiser"] // ranks
-        by_part["optimiser"] //= ranks
-    rest = max(0, most - sum(by_part.values()))
-    parts = [*by_part.items(), ("activations, batch, libraries", rest)]
-    told = ", ".join(f"{name} {size_text(size)}" for name, size in parts if size)
-    where = f"on each of {ranks} ranks" if ranks and ranks > 1 else "on rank 0"
-    lines = [f"memory    at most {size_text(most)} {where}: {told}"]
+    sizes, peak_bytes, device = memory_by_part(ctx), peak(ctx.device), ctx.device
+    replica_ranks = ranks or ctx.replicas.inside.size
+    if ranks and ctx.config.optimiser.sharded:
+        peak_bytes -= sizes["optimiser"] - sizes["optimiser"] // ranks
+        sizes["optimiser"] //= ranks
+    rest = max(0, peak_bytes - sum(sizes.values()))
+    entries = [*sizes.items(), ("activations, batch, libraries", rest)]
+    breakdown = ", ".join(f"{name} {size_text(size)}" for name, size in entries if size)
+    placement = f"on each of {ranks} ranks" if ranks and ranks > 1 else "on rank 0"
+    lines = [f"memory    at most {size_text(peak_bytes)} {placement}: {breakdown}"]
     if device.type == "cuda":
-        there = torch.cuda.get_device_properties(device).total_memory
-        lines[0] += f"; {device} has {size_text(there)}"
-        if most > _NEARLY_ALL * there:
-            lines += [f"          that is nearly all. Less takes: {'; '.join(remedies(session))}"]
+        capacity = torch.cuda.get_device_properties(device).total_memory
+        lines[0] += f"; {device} has {size_text(capacity)}"
+        if peak_bytes > _NEARLY_ALL * capacity:
+            lines += [f"          that is nearly all. To use less: {'; '.join(remedies(ctx))}"]
             return lines
-    spared = by_part["optimiser"] * (1 - 1 / parties)
-    if session.run.leaves_mean and session.optimiser.vectors and spared > most / 20:
-        less = size_text(spared)
-        lines.append(f"          optimiser.sharded = true would save {less} on each rank")
+    saved_bytes = sizes["optimiser"] * (1 - 1 / replica_ranks)
+    if ctx.config.leaves_mean and ctx.optimizer.vectors and saved_bytes > peak_bytes / 20:
+        saving = size_text(saved_bytes)
+        lines.append(f"          optimiser.sharded = true would save {saving} on each rank")
     return lines
 
 
-def remedies(session: Session) -> list[str]:
-    """Local. Keys that make a run take less memory and are not set, the cheapest first."""
-    run, found = session.run, []
-    if run.train.precision != "bfloat16" and session.device.type == "cuda":
-        found.append('train.precision = "bfloat16"')
-    if run.leaves_mean and session.replicas.inside.size > 1 and session.optimiser.vectors:
-        found.append("optimiser.sharded = true")
-    most = run.batch.micro_for(session.comm.size) or -(-run.batch.batch_global // session.comm.size)
-    if most > 1:
-        found.append(f"batch.micro_batch = {most // 2} (the same update in more passes)")
+def remedies(ctx: TrainingContext) -> list[str]:
+    """Return the unused settings that would reduce the run's memory, the cheapest first. Local."""
+    run, settings = ctx.config, []
+    if run.train.precision != "bfloat16" and ctx.device.type == "cuda":
+        settings.append('train.precision = "bfloat16"')
+    if run.leaves_mean and ctx.replicas.inside.size > 1 and ctx.optimizer.vectors:
+        settings.append("optimiser.sharded = true")
+    micro_batch = run.batch.micro_for(ctx.comm.size) or -(-run.batch.batch_global // ctx.comm.size)
+    if micro_batch > 1:
+        settings.append(
+            f"batch.micro_batch = {micro_batch // 2} (the same update by gradient accumulation)"
+        )
     if not run.train.recompute:
-        found.append("train.recompute = true (a third more time)")
-    return [*found, "a smaller model"]
+        settings.append("train.recompute = true (a third more time)")
+    return [*settings, "a smaller model"]
 
 
 @contextmanager
-def explained(comm: Communicator, session: Session | None = None) -> Iterator[None]:
-    """Local. Say what to do where the memory does not suffice, for training or to begin it.
+def explained(comm: Communicator, ctx: TrainingContext | None = None) -> Iterator[None]:
+    """Turn an out-of-memory error inside the block into one that says what to change. Local.
+
+    Without `ctx` the error is taken to have occurred while the run was being built.
 
     Raises:
-        BackendError: in place of torch's own error.
+        BackendError: The memory of the node or the GPU was exhausted.
     """
     try:
         yield
@@ -100,10 +106,10 @@ def explained(comm: Communicator, session: Session | None = None) -> Iterator[No
             raise
         when = "before the first step"
         remedy = "fewer ranks on a node; a smaller model or data set"
-        if session:
-            when = f"at step {session.clock.step}"
-            remedy = "; ".join(remedies(session))
-            remedy += ". --resume auto goes on from the last checkpoint"
+        if ctx:
+            when = f"at step {ctx.clock.step}"
+            remedy = "; ".join(remedies(ctx))
+            remedy += ". --resume auto resumes from the last checkpoint"
         raise BackendError(
             f"the memory of the {'node' if on_host else 'GPU'} does not suffice {when} (rank "
             f"{comm.rank} on {comm.topology.hosts[comm.rank]}): {text.splitlines()[0][:200]} "

@@ -1,7 +1,7 @@
-"""`train.budget` of one run at work: what is used, and where the step size goes until all is.
+"""Tracks a run's node-hour budget (`train.budget`) and decays the learning rate as it runs out.
 
-All ranks decide alike, by the seconds that their control messages tell anyway. What they decided
-stands in batch_plan.jsonl; with `batch.kind = "replay"` the same steps are taken without a clock.
+All ranks decide identically, from the seconds that the control all-reduce carries. The decisions
+are written to batch_plan.jsonl, so `batch.kind = "replay"` repeats them without a clock.
 """
 
 from __future__ import annotations
@@ -23,74 +23,80 @@ from hpctrain.units import node_hours_text, node_seconds
 
 
 class Budget:
-    """The budget of a run, and its schedule. Collective to make; all methods are local.
+    """The node-hour budget of a run and the learning-rate schedule that follows from it.
+
+    The constructor is collective, and all methods are local.
 
     Args:
-        run: The configuration, with `train.budget`.
+        run: The configuration, with `train.budget` set.
         comm: All ranks.
-        meter: On rank 0 what counts; None on others and on a dry run.
+        meter: Counts the used node-hours on rank 0; None on other ranks and in a dry run.
     """
 
     def __init__(self, run: Run, comm: Communicator, meter: Meter | None) -> None:
-        mine = (meter.used(), meter.nodes) if meter else (0.0, comm.topology.n_nodes)
-        self.before_s, self.nodes = comm.broadcast_json(mine)
-        """Node-seconds that were used when this job's steps were about to begin."""
+        usage = (meter.used(), meter.nodes) if meter else (0.0, comm.topology.n_nodes)
+        self.before_s, self.nodes = comm.broadcast_json(usage)
+        """The node-seconds that were used before this job's first step, and this job's nodes."""
         self.whole_s = node_seconds(run.train.budget)
         self._spending = Spending(self.whole_s, run.lr.decay_fraction, run.lr.final_fraction)
         self._plan: list[Planned] | None = None
-        """Lines of a recorded run, which are followed."""
+        """The decisions of a recorded run that is being replayed; otherwise None."""
         if isinstance(run.batch, Replay):
             self._plan = [line for line in planned_by(run.batch) if line.lr_height is not None]
 
-    def decide(self, following: Next, clock: Clock) -> tuple[Next, str]:
-        """What the next step takes, with the line of its step size where that is another one.
+    def decide(self, next_batch: Next, clock: Clock) -> tuple[Next, str]:
+        """Update the learning-rate schedule before a step, and add any change to its decision.
 
         Args:
-            following: What the batch policy says.
-            clock: Learns where the run ends.
+            next_batch: The batch policy's decision for the step.
+            clock: Receives the used share of the budget and the new end of the run.
 
         Returns:
-            The same with what was decided; a remark for people, or "".
+            The amended decision, and a message for the user or "".
         """
         used_s = self.before_s + self.nodes * clock.seconds
         clock.used = used_s / self.whole_s
-        before, decision = self._spending.course, following.decision
+        before, decision = self._spending.course, next_batch.decision
         if self._plan is not None:
-            found = self._recorded(clock.samples)
+            segment = self._recorded(clock.samples)
         else:
-            found = self._spending.look(clock.samples, decision.batch_global, used_s)
-        if found is None:
-            return following, ""
-        clock.total_samples = found.end or NO_END
+            segment = self._spending.look(clock.samples, decision.batch_global, used_s)
+        if segment is None:
+            return next_batch, ""
+        clock.total_samples = segment.end or NO_END
         left_s = max(self.whole_s - used_s, 0.0)
-        why = f"{node_hours_text(used_s)} are used, {node_hours_text(left_s)} left"
-        facts = {"lr_height": found.height, "ends_at": found.end, "used_node_s": used_s}
-        if following.considered:
+        reason = f"{node_hours_text(used_s)} are used, {node_hours_text(left_s)} left"
+        facts = {"lr_height": segment.height, "ends_at": segment.end, "used_node_s": used_s}
+        if next_batch.considered:
             facts = decision.facts | facts
-            why = decision.reason if self._plan else f"{decision.reason}; {why}"
-        remark = "" if before.end or not found.end else f"the step size falls from here on: {why}"
-        decision = replace(decision, reason=why, facts=facts)
-        return replace(following, decision=decision, considered=True), remark
+            reason = decision.reason if self._plan else f"{decision.reason}; {reason}"
+        message = (
+            ""
+            if before.end or not segment.end
+            else f"the learning rate decays from here on: {reason}"
+        )
+        decision = replace(decision, reason=reason, facts=facts)
+        return replace(next_batch, decision=decision, considered=True), message
 
     def fallen(self, samples: int) -> float:
-        """What the schedule multiplies the step size by."""
+        """Return the factor by which the schedule multiplies the learning rate after `samples`."""
         return self._spending.course.at(samples, self._spending.final)
 
     def counters(self) -> dict[str, Counter]:
-        """What a checkpoint keeps."""
+        """Return the schedule's state for a checkpoint."""
         return self._spending.counters()
 
     def load(self, counters: Mapping[str, Counter], clock: Clock) -> None:
-        """Go on from there. A run that was complete has more to do with a larger budget."""
+        """Restore the schedule. A complete run has more to train if its budget was raised."""
         same = self._spending.load(counters)
         clock.total_samples = (same and self._spending.course.end) or NO_END
 
     def evaluates(self, samples: int) -> None:
-        """As `Spending.evaluates`."""
+        """Inform the schedule of an evaluation, whose time it must not count as training."""
         self._spending.evaluates(samples)
 
     def _recorded(self, samples: int) -> Course | None:
-        """The line that the recorded run had there, if it is another one."""
+        """Return the recorded run's schedule segment at `samples` if it is a new one, else None."""
         assert self._plan is not None
         reached = bisect_right(self._plan, samples, key=lambda line: line.samples)
         if not reached:

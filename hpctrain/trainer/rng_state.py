@@ -1,4 +1,4 @@
-"""The random generators that models and user data may draw from, as checkpoint state."""
+"""Seeds, checkpoints and restores the global random number generators of a rank."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from hpctrain.state import Placed, State
 
 
 class RandomState:
-    """Generators of Python, NumPy and torch on this rank: dropout, and whatever user code draws.
+    """The global RNG state of Python, NumPy and torch on this rank, used by dropout and user code.
 
-    Sample order and augmentation do not depend on them: they follow from (seed, epoch, sample).
-    Placement per rank; at another number of ranks they start afresh from (seed, rank, samples).
+    Sample order and augmentation do not depend on it: they follow from (seed, epoch, sample). The
+    state is saved per rank. After a change of the world size it is seeded anew from (seed, rank,
+    samples).
     """
 
     def __init__(self, seed: int, rank: int) -> None:
@@ -22,24 +23,24 @@ class RandomState:
         """The GPU whose generator is saved; None for the current one."""
 
     def seed_model(self) -> None:
-        """Equal seeds on all ranks, for equal initial parameters. Local."""
+        """Seed all ranks identically, so that they initialize the same parameters. Local."""
         self._seed_all(self._seed)
 
     def seed_rank(self, samples: int) -> None:
-        """Different seeds on each rank, for independent dropout masks. Local."""
+        """Seed each rank differently, so that dropout masks are independent. Local."""
         sequence = np.random.SeedSequence((self._seed, self._rank, samples))
         self._seed_all(int(sequence.generate_state(1)[0]))
 
     def state(self) -> State:
-        """Local. All generators as integer tensors."""
+        """Return the state of all generators as integer tensors. Local."""
         tensors = GLOBAL.state()
-        if torch.cuda.is_initialized():  # to ask for it in a run on CPUs would start it
+        if torch.cuda.is_initialized():  # reading it would initialize CUDA in a CPU run
             tensors["cuda"] = torch.cuda.get_rng_state(self.gpu or "cuda")
         placed = {name: Placed(t, "per_rank", "reset") for name, t in tensors.items()}
         return State(tensors=placed)
 
     def load_state(self, state: State) -> None:
-        """Local. Leaves the present seeds where the state was reset by another number of ranks."""
+        """Restore the generators; keep the current seeds if the world size has changed. Local."""
         tensors = {name: placed.tensor for name, placed in state.tensors.items()}
         if "torch" not in tensors:
             return
@@ -49,5 +50,5 @@ class RandomState:
 
     @staticmethod
     def _seed_all(seed: int) -> None:
-        torch.manual_seed(seed)  # of GPUs too
+        torch.manual_seed(seed)  # seeds the GPUs too
         GLOBAL.seed(seed)

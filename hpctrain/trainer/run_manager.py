@@ -1,9 +1,8 @@
-"""What every training has, whoever wrote its loop: a run folder, reasons to stop, saves, a record.
+"""Manages what every training run has: its folder, stop requests, checkpoints and metrics file.
 
-`hpctrain train` and scripts with a loop of their own stand on a `Keeper` alike, so whatever is kept
-for one of them is kept for all. That includes the guards: an absolute run folder, the watchdog, the
-check for inf and NaN before each save, and the last save. tests/faults/test_guards.py tests each
-guard with each entry point.
+`hpctrain train` and custom training loops both use a `RunManager`, so both get the same guards: an
+absolute run folder, the watchdog, the check for inf and NaN before each checkpoint, and a final
+checkpoint. tests/faults/test_guards.py tests each guard with each entry point.
 """
 
 from __future__ import annotations
@@ -37,21 +36,23 @@ from hpctrain.transport.watchdog import Watchdog
 
 
 class Keeper:
-    """Stops, saves and records one training. Collective to make; all ranks call it alike.
+    """Owns the checkpoints, stop requests and logging of one run.
+
+    The constructor is collective, and all ranks call the methods in the same order.
 
     Args:
         comm: All ranks.
-        claimed_run: The claimed run folder; None on a dry run, which writes nothing.
-        config: When to save.
-        walltime_s: Stop before so many seconds have passed since the start.
-        local: Ends what this rank watches and writes.
-        watchdog: Watches the ranks. It starts earlier, since claiming the folder may hang too.
+        claimed_run: The locked run folder; None in a dry run, which writes nothing.
+        config: The checkpoint settings.
+        walltime_s: Stop before this many seconds have passed since the process started.
+        cleanup: Closes this rank's files and background threads.
+        watchdog: The stall watchdog. It is created earlier, because locking the folder may hang.
 
     Attributes:
-        stop: Watches for reasons to stop.
-        saves: The checkpoints.
-        journal: The record, the status file and the display.
-        found: The checkpoint from which the training continues.
+        stop: Watches for signals, the deadline and the STOP file.
+        checkpointer: Writes checkpoints in the background.
+        logger: Writes the metrics file, the status file and the progress display.
+        resume_checkpoint: The checkpoint from which the run resumes, or None.
     """
 
     def __init__(
@@ -60,19 +61,19 @@ class Keeper:
         claimed_run: ClaimedRun | None,
         config: CheckpointConfig,
         walltime_s: float | None,
-        local: ExitStack,
+        cleanup: ExitStack,
         watchdog: Watchdog,
     ) -> None:
-        self.claimed_run, self._local, self._watchdog = claimed_run, local, watchdog
+        self.claimed_run, self._local, self._watchdog = claimed_run, cleanup, watchdog
         self._comm = comm.duplicate()
         self.meter: Meter | None = None
-        """On rank 0 what counts the node-hours of the run; None on a dry run."""
+        """Counts the run's node-hours on rank 0; None on other ranks and in a dry run."""
         if claimed_run and comm.rank == 0:
             job = this_job(process_start_s(), comm.topology.n_nodes)
-            self.meter = local.enter_context(Meter(claimed_run.folder.path, job))
+            self.meter = cleanup.enter_context(Meter(claimed_run.folder.path, job))
         folder = claimed_run.folder if claimed_run else None
         stop_file = folder.stop_file if folder and comm.rank == 0 else None
-        self.stop = local.enter_context(StopRequest(walltime_s, stop_file))
+        self.stop = cleanup.enter_context(StopRequest(walltime_s, stop_file))
         self.found: VerifiedCheckpoint | None = claimed_run.checkpoint if claimed_run else None
         self.saves = Checkpointer(
             folder.checkpoints if folder else Path(os.devnull),
@@ -89,23 +90,24 @@ class Keeper:
     def require_finite(
         self, initial: dict[str, State], parts: Collection[str], *, may_recover: bool
     ) -> None:
-        """From now on, refuse to save a state with inf or NaN, and end the training. Local.
+        """Make later checkpoints refuse a state with inf or NaN, which ends the run. Local.
 
         Args:
             initial: The state before a checkpoint is restored; it shows what is infinite by design.
-            parts: The names of the models and optimizers in it.
-            may_recover: Continue after a refused save, since a leader may restore the replica.
+            parts: The names of the models and optimizers in the state.
+            may_recover: Continue after a refused checkpoint, since a leader may restore the
+                replica.
         """
         self.saves.finite_check = FiniteCheck(initial, parts)
         self.saves.may_recover = may_recover
 
     def restored(self, parts: dict[str, State], lazy: Collection[str] = ()) -> dict[str, State]:
-        """Local. What the checkpoint holds of these components; nothing where there is none.
+        """Return the resume checkpoint's state of these components, or {} if there is none. Local.
 
-        The tensors of the parts in `lazy` are read one at a time, whenever they are used.
+        The tensors of the components in `lazy` are read one at a time, whenever they are used.
 
         Raises:
-            ConfigError: it is of others.
+            ConfigError: The checkpoint holds other components.
         """
         if self.found is None:
             return {}
@@ -120,39 +122,39 @@ class Keeper:
         writes: bool = True,
         plans: bool = True,
     ) -> None:
-        """Local, rank 0. From now on the journal writes files, beside the training.
+        """Start the logger that writes the run's files in a background thread. Local, on rank 0.
 
         Args:
-            config: What it writes.
-            progress: What it shows.
-            step: After which the training continues.
-            writes: Whether it writes at all.
-            plans: Whether hpctrain decides on batches, and keeps what it decided.
+            config: The [record] section.
+            progress: The progress display.
+            step: The step after which the run resumes.
+            writes: False to show progress without changing any file.
+            plans: True if hpctrain chooses the batch sizes, and logs them to batch_plan.jsonl.
 
         Raises:
-            WriteError: the record cannot be written, or another job has the folder.
-            BackendError: TensorBoard is asked for and not installed.
+            WriteError: The metrics file cannot be written, or another job has taken the folder.
+            BackendError: TensorBoard is configured but not installed.
         """
-        claimed_run, local, size = self.claimed_run, self._local, self._comm.size
-        local.enter_context(progress)
+        claimed_run, cleanup, size = self.claimed_run, self._local, self._comm.size
+        cleanup.enter_context(progress)
         if claimed_run is None or not writes:
             folder_of = claimed_run.folder if claimed_run else None
             self.journal = Journal(progress, size, config.every_steps, folder_of)
             return
-        claimed_run.require()  # loading took its time, and from here on files are changed
+        claimed_run.require()  # loading took long, and files are changed from here on
         folder, writer = claimed_run.folder, Writer(claimed_run.hold)
         recorder = Recorder(
             folder.metrics, attempt=folder.attempt, step=step, ask=writer.ask, hold=claimed_run.hold
         )
-        local.enter_context(recorder)
+        cleanup.enter_context(recorder)
         plan = None
         if plans:
-            plan = local.enter_context(Plan(folder.plan, step, writer.ask, claimed_run.hold))
+            plan = cleanup.enter_context(Plan(folder.plan, step, writer.ask, claimed_run.hold))
         tensorboard = None
         if config.tensorboard:
-            tensorboard = local.enter_context(TensorBoard(folder.tensorboard, step, writer.ask))
+            tensorboard = cleanup.enter_context(TensorBoard(folder.tensorboard, step, writer.ask))
         folder.ask = writer.ask
-        local.enter_context(writer)  # last, so that it ends before the files are closed
+        cleanup.enter_context(writer)  # last, so that it ends before the files are closed
         self.journal = Journal(
             progress, size, config.every_steps, folder, recorder, plan, tensorboard, writer
         )
@@ -161,81 +163,81 @@ class Keeper:
     def numbers(
         self, late: int = 0, update_s: float = 0.0
     ) -> tuple[int, tuple[float, float, float]]:
-        """Local. What this rank says after a step: a reason to stop, and how far its save is.
+        """Return this rank's stop code and checkpoint progress, for the control all-reduce. Local.
 
         Args:
-            late: After how many more steps all ranks know of it.
+            late: The number of further steps until all ranks know the result.
             update_s: How long a stop may then have to wait for the end of a gradient accumulation.
         """
-        done, failed, wanted = self.saves.numbers()
-        return self.stop.poll(self.saves.save_s + update_s, late), (done, failed, wanted)
+        done, failed, requested = self.saves.numbers()
+        return self.stop.poll(self.saves.save_s + update_s, late), (done, failed, requested)
 
-    def advance(self, reached: Reached, reduced: Sequence[float]) -> None:
-        """Local. Move the save under way on, by the maxima of what all ranks said of it.
+    def advance(self, position: Reached, reduced: Sequence[float]) -> None:
+        """Advance the background checkpoint from the all-reduced progress of all ranks. Local.
 
         Raises:
-            WriteError: on all ranks, where it failed and `checkpoint.on_error = "stop"`.
-            NonFinite: on all ranks, where the state held inf or NaN.
+            WriteError: On all ranks, if writing failed and `checkpoint.on_error = "stop"`.
+            NonFinite: On all ranks, if the state held inf or NaN.
         """
-        self.journal.checkpoint(reached, self.saves.advance(reduced))
+        self.journal.checkpoint(position, self.saves.advance(reduced))
 
     def save(
-        self, reached: Reached, parts: dict[str, State], compared: Mapping[str, Expectation]
+        self, position: Reached, parts: dict[str, State], compared: Mapping[str, Expectation]
     ) -> None:
-        """Start a save. Collective.
+        """Start writing a checkpoint in the background. Collective.
 
         Args:
-            reached: How far the training is.
+            position: The step and sample counts of the run.
             parts: The state of every component.
-            compared: The parts that hold the user's objects. Their tensors are stored once only
-                where a checksum shows them equal on all ranks.
+            compared: The components that hold the user's objects. Their tensors are stored only
+                once if a checksum shows that they are equal on all ranks.
         """
         if self._comm.size == 1:
-            self.saves.save(reached.step, parts)
+            self.saves.save(position.step, parts)
             return
-        comparison = Comparison(self._comm, parts, compared, partial(self._name_rank, reached))
-        self.saves.save(reached.step, parts, comparison.finish)
+        comparison = Comparison(self._comm, parts, compared, partial(self._name_rank, position))
+        self.saves.save(position.step, parts, comparison.finish)
 
-    def _name_rank(self, reached: Reached, difference: str) -> None:
+    def _name_rank(self, position: Reached, difference: str) -> None:
         if self._comm.rank == 0 and not self._has_named_rank:
             self._has_named_rank = True
             text = (
-                f"after step {reached.step} {difference}, although they must be equal. Usual "
+                f"after step {position.step} {difference}, although they must be equal. Usual "
                 "causes are code that changes parameters by a rank's own data or random numbers, "
                 "gradients that are not averaged, and faulty memory. The checkpoint keeps each "
                 "rank's values; an export and another world size take those of rank 0"
             )
             say(f"warning: {text}")
-            self.journal.note(reached, text)
+            self.journal.note(position, text)
 
-    def finish_save(self, reached: Reached) -> None:
-        """Collective. Wait for the save under way, if any."""
-        self.journal.checkpoint(reached, self.saves.drain(partial(self._comm.allreduce, op="max")))
+    def finish_save(self, position: Reached) -> None:
+        """Wait until the checkpoint that is being written, if any, is on disk. Collective."""
+        self.journal.checkpoint(position, self.saves.drain(partial(self._comm.allreduce, op="max")))
 
     def save_last(
         self,
-        reached: Reached,
+        position: Reached,
         save: Callable[[], None],
         *,
         stopped: bool,
         moved: bool = False,
     ) -> None:
-        """Collective. The training's last save, on disk when this returns.
+        """Write the run's last checkpoint and wait until it is on disk. Collective.
 
         Args:
-            reached: How far it is.
-            save: Starts a save of all that is done, through `save`.
-            stopped: Whether it ends early.
-            moved: Whether something changed since the last save that no step counts.
+            position: The step and sample counts of the run.
+            save: Collects the current state and passes it to `start_checkpoint`.
+            stopped: True if the run is interrupted, not complete.
+            moved: True if the state has changed since the last checkpoint without a new step.
 
         Raises:
-            WriteError: it failed.
-            NonFinite: the state holds inf or NaN.
+            WriteError: The checkpoint could not be written.
+            NonFinite: The state holds inf or NaN.
         """
         self._watchdog.enter("checkpoint")
-        self.finish_save(reached)
-        while self.saves.due_at_end(reached.step, stopped=stopped, moved=moved):
+        self.finish_save(position)
+        while self.saves.due_at_end(position.step, stopped=stopped, moved=moved):
             save()
-            self.finish_save(reached)
+            self.finish_save(position)
             moved = False
         self.saves.require_last()

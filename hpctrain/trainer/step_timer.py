@@ -1,9 +1,8 @@
-"""Where the time of a step goes, on a CPU by the host's clock and on a GPU by the GPU's.
+"""Measures the time that steps spend on input, compute, gradient exchange and synchronization.
 
-The host queues work for a GPU and goes on, so that its own clock says when work was asked for. On a
-GPU marks are therefore events between the work. They are read when the GPU has passed them, and
-nobody waits for that: a step counts one or two steps later. What the host waits for samples counts
-there as far as the GPU had nothing to do meanwhile.
+On a CPU it uses the host's clock. For a GPU the host only enqueues work, so the marks are CUDA
+events. They are read once the GPU has passed them, without waiting, so a step is counted one or two
+steps later. Waiting for input counts only as far as the GPU was idle meanwhile.
 """
 
 from __future__ import annotations
@@ -21,36 +20,36 @@ from hpctrain.transport.control_message import Sums
 
 @dataclass(frozen=True)
 class _Step:
-    """One that is done, as far as the host knows."""
+    """The time marks of a step that the host has finished enqueuing."""
 
     marks: list[tuple[str, Any]]
-    """What came before each, and when it was."""
+    """Pairs of the phase that ended and its time or CUDA event."""
     before: Any
-    """The last mark of the step before; None: there was none."""
+    """The last mark of the previous step; None for the first step."""
     step_s: float
     input_s: float
     samples: int
 
 
 class Stopwatch:
-    """Adds up the seconds of all steps in `totals`. Every method is local."""
+    """Adds the seconds of each phase of every step to `totals`. All methods are local."""
 
     def __init__(self, device: torch.device, totals: Sums) -> None:
         self._on_gpu, self._totals = device.type == "cuda", totals
         self._marks: list[tuple[str, Any]] = []
         self._last: Any = None
-        """The last mark of the last step."""
+        """The last mark of the most recent step."""
         self._uncounted: deque[_Step] = deque()
         self._began = self._fetched = 0.0
 
-    def begin(self, began: float) -> None:
-        """The step's samples, asked for at `began` by `time.perf_counter()`, are there."""
-        self._began, self._fetched = began, time.perf_counter()
+    def begin(self, started_s: float) -> None:
+        """Start timing a step whose batch was requested at `time.perf_counter()` `started_s`."""
+        self._began, self._fetched = started_s, time.perf_counter()
         self._marks = [("", self._now())]
 
-    def mark(self, part: Literal["compute", "exchange", "sync"]) -> None:
-        """What came since the last mark was this part of the step."""
-        self._marks.append((f"{part}_s", self._now()))
+    def mark(self, phase: Literal["compute", "exchange", "sync"]) -> None:
+        """Attribute the time since the last mark to this phase of the step."""
+        self._marks.append((f"{phase}_s", self._now()))
 
     def end(self, samples: int) -> None:
         """A step with so many samples of this rank is done."""
@@ -75,7 +74,6 @@ class Stopwatch:
         totals.samples_timed += step.samples
 
     def _between(self, before: Any, after: Any) -> float:
-        """Seconds."""
         seconds: float = before.elapsed_time(after) / 1e3 if self._on_gpu else after - before
         return seconds
 

@@ -1,8 +1,10 @@
-"""Requests to stop early: signals, a deadline, a STOP file.
+"""Handles requests to stop a run: SIGUSR1, SIGTERM, Ctrl-C, the walltime limit and the STOP file.
 
-A handler only sets a flag: it runs between any two instructions of the program, so that even a
-line of output in it can crash (a buffered writer entered twice). SIGUSR2 is never used: MPICH's
-launcher dies of it.
+A signal handler only sets a flag. `StopRequest.poll` reads it after each step, the control
+all-reduce (`control_plane.py`) passes it to all ranks, and the training loop (`trainer.py`, or
+`custom_loop/resume/manager.py`) writes a checkpoint and exits with code 75. The handler must not do
+more: it runs between any two instructions, so even printing a line can crash (a buffered writer is
+entered twice). SIGUSR2 is never used, because it kills MPICH's launcher.
 
 The deadline rule. With `left` seconds to the earliest known end of the job, stop when
 
@@ -11,14 +13,14 @@ The deadline rule. With `left` seconds to the earliest known end of the job, sto
     needed  = save_s + (2 + late) poll_s
     reserve = save_s + min(60 s, total / 10)
 
-save_s: longest save so far; poll_s: longest time between two polls so far (a step, or an evaluation
+save_s: longest checkpoint; poll_s: longest time between two polls so far (a step, or an evaluation
 between two steps), twice because the ranks agree one step late; late: how many more steps they take
 to agree where there are several replicas; total: the time from the start of the process to its end.
-So normally the budget is twice a save, two steps and 60 s; a short walltime shrinks the reserves,
-at most half of it is given up, and what a save needs is always left.
+So normally the budget is two checkpoints, two steps and 60 s. A short walltime shrinks the reserve:
+at most half of the walltime is given up, but the time for one checkpoint is always left.
 
-SLURM_JOB_END_TIME is that of the job's start. An operator may have given it more time since, and
-SLURM adds that of a suspension. So where it comes close, rank 0 asks SLURM, and decides alone.
+SLURM_JOB_END_TIME is set when the job starts. An operator may have extended the job since, and
+SLURM adds the time of a suspension. So shortly before it, rank 0 queries SLURM and decides alone.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from hpctrain.errors import BackendError, UsageError
 from hpctrain.transport.launcher_env import launch_from_environment
 
 NONE, STOP_FILE, DEADLINE, USR1, TERM, INT = range(6)
-"""Reasons, the most urgent last: the ranks agree on the maximum."""
+"""The codes of the stop reasons, the most urgent last, because ranks all-reduce their maximum."""
 
 _DESCRIPTIONS = {
     NONE: "not stopped",
@@ -52,26 +54,26 @@ _SIGNALS = {signal.SIGUSR1: USR1, signal.SIGTERM: TERM, signal.SIGINT: INT}
 _FILE_EVERY_S = 2.0
 _RESERVE_S = 60.0
 _ASK_AHEAD_S = 30.0
-"""SLURM is asked so long before the run would stop; it has 20 s to answer."""
+"""SLURM is queried this long before the run would stop; the query times out after 20 s."""
 
 
 def describe(code: int) -> str:
-    """A reason code in words, for a sentence like "stopped by ...". Local."""
+    """Return the text for a stop reason's code, to follow "stopped by". Local."""
     return _DESCRIPTIONS[code]
 
 
 def budget_s(save_s: float, poll_s: float, total_s: float, late: int = 0) -> float:
-    """Seconds before the deadline at which to stop; the module's docstring has the rule. Local."""
+    """Return how many seconds before the deadline a run must stop, by the module's rule. Local."""
     needed = save_s + (2 + late) * poll_s
     reserve = save_s + min(_RESERVE_S, total_s / 10)
     return min(needed + reserve, max(total_s / 2, needed))
 
 
 def process_start_s() -> float:
-    """When this process started, in seconds since the epoch. Local.
+    """Return when this process started, in seconds since the epoch; now if /proc is absent. Local.
 
-    Before Python and torch were imported, which takes up to a minute on a parallel file system.
-    Where there is no /proc: now.
+    That is before Python and torch were imported, which takes up to a minute on a parallel file
+    system.
     """
     try:
         ticks = int(Path("/proc/self/stat").read_text().rsplit(")", 1)[1].split()[19])
@@ -82,25 +84,27 @@ def process_start_s() -> float:
 
 
 HELD = "HPCTRAIN_SIGNAL_HELD"
-"""Tells the program that `hpctrain run` starts that SIGUSR1 is blocked, and may wait for it."""
+"""The variable by which `hpctrain run` informs its child that SIGUSR1 is blocked and may be
+pending.
+"""
 
 
 _early = NONE
 
 
 def note_early_signals() -> None:
-    """From here on SIGUSR1 does not kill; a `StopRequest` made later knows of it. Local.
+    """Install a handler that remembers SIGUSR1 for a `StopRequest` created later. Local.
 
-    The first thing that a program does: schedulers send the signal up to a minute early, and to
-    load torch and start MPI takes its time.
+    A program calls this first: schedulers send the signal up to a minute early, and importing torch
+    and starting MPI take long. Without a handler the signal would kill the process.
     """
     signal.signal(signal.SIGUSR1, _note)
 
 
 def note_while_loading(environment: Mapping[str, str] = os.environ) -> None:
-    """The same for a script that imports hpctrain, under a launcher or in a batch job. Local.
+    """Remember SIGUSR1 from `import hpctrain` on, under a launcher or in a batch job. Local.
 
-    A handler of the script's own stays, and one that it sets later takes this one's place.
+    A handler that the script has installed stays, and one that it installs later replaces this one.
     """
     if threading.current_thread() is not threading.main_thread():
         return
@@ -113,7 +117,7 @@ def note_while_loading(environment: Mapping[str, str] = os.environ) -> None:
 
 
 def hold_for_script() -> None:
-    """SIGUSR1 waits until the program that this process becomes imports hpctrain. Local."""
+    """Block SIGUSR1 across an exec, until the new program imports hpctrain. Local."""
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     os.environ[HELD] = "1"
     if _early:
@@ -126,9 +130,9 @@ def _note(number: int, frame: FrameType | None) -> None:
 
 
 class StopRequest:
-    """Watches for reasons to stop; use it in a `with` block, which restores the old handlers.
+    """Context manager that watches for signals, the deadline and the STOP file on one rank.
 
-    The first SIGUSR1, SIGTERM or Ctrl-C asks; a second Ctrl-C kills at once. Outside of the main
+    The first SIGUSR1, SIGTERM or Ctrl-C requests a stop; a second Ctrl-C kills. Outside of the main
     thread (ranks as threads) Python allows no handlers; deadline and STOP file are still watched.
 
     Args:
@@ -159,7 +163,7 @@ class StopRequest:
         self._slurm_end_s = float(slurm_end) if known else math.inf
         self._job = environment.get("SLURM_JOB_ID", "")
         self._asked_s = math.inf
-        """The end that SLURM was last asked about."""
+        """The end time for which SLURM was last queried."""
         self._stop_file = stop_file
         self._signalled = _early
         self._found = NONE
@@ -174,7 +178,7 @@ class StopRequest:
             for number in _SIGNALS:
                 self._old[number] = signal.signal(number, self._handle)
         if self._stop_file:
-            # A look at a shared file system can take seconds: none of them in the training loop.
+            # A stat on a shared file system can take seconds, so the training loop makes none.
             threading.Thread(target=self._look_on, name="stop file", daemon=True).start()
         return self
 
@@ -186,9 +190,10 @@ class StopRequest:
         self._old.clear()
 
     def poll(self, save_s: float, late: int = 0) -> int:
-        """The most urgent reason seen so far on this rank, to be max-reduced. Local.
+        """Return the code of the most urgent stop reason on this rank, or NONE. Local.
 
-        Call once per step. `save_s` and `late` are those of the deadline rule.
+        Call it once per step. `save_s` and `late` are those of the deadline rule in the module's
+        docstring.
         """
         now = self._clock()
         if self._last_poll_s is not None:
@@ -199,7 +204,7 @@ class StopRequest:
             spare_s = end_s - now - budget_s(save_s, self._poll_s, total_s, late)
             if end_s == self._slurm_end_s != self._asked_s and spare_s <= _ASK_AHEAD_S:
                 self._asked_s = end_s
-                threading.Thread(target=self._ask_slurm, name="ask SLURM", daemon=True).start()
+                threading.Thread(target=self._ask_slurm, name="query SLURM", daemon=True).start()
             if spare_s <= 0:
                 self._found = max(self._found, DEADLINE)
         if self._stop_file_seen:
@@ -207,7 +212,10 @@ class StopRequest:
         return max(self._found, self._signalled)
 
     def is_last_chance(self, save_s: float) -> bool:
-        """Return whether half of the reserve is used up, so that the save must begin now. Local."""
+        """Return True if half of the time reserve is used, so a checkpoint must start now.
+
+        Local.
+        """
         total_s = max(self.end_s - self._start_s, 0.0)
         needed_s = save_s + 2 * self._poll_s
         limit_s = (needed_s + budget_s(save_s, self._poll_s, total_s)) / 2
@@ -215,13 +223,13 @@ class StopRequest:
 
     @property
     def end_s(self) -> float:
-        """When the job ends, in seconds since the epoch; inf if nobody said."""
+        """The earliest known end of the job, in seconds since the epoch; inf without a limit."""
         return min(self._walltime_end_s, self._slurm_end_s)
 
     def _ask_slurm(self) -> None:
         from hpctrain.runs.schedulers.slurm import Slurm  # `import hpctrain` loads this file
 
-        with suppress(BackendError):  # then what it said at the start counts
+        with suppress(BackendError):  # then the end time from the job's start stays valid
             self._slurm_end_s = self._clock() + Slurm().left_s(self._job)
 
     def _look_on(self) -> None:
@@ -238,5 +246,5 @@ class StopRequest:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGINT)
         self._signalled = max(self._signalled, code)
-        if code != INT:  # the process is to end, and not only this one of a script's runs
+        if code != INT:  # later runs of the same script must stop too
             _early = code

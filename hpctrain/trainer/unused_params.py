@@ -1,9 +1,9 @@
-"""Parameters that no loss has reached in a step, on any rank of a replica.
+"""Finds the parameters that received no gradient in a step on any rank of a replica.
 
-In plain PyTorch their `.grad` is None, and an optimiser leaves them as they are: no decay, no
-momentum, no moments, no step counted. In a flat vector their gradient is zero, which is another
-thing. So the ranks agree on which they are: each says in its step message whether its own losses
-reached everything, and only in a step in which no rank can say so do they compare in detail.
+In plain PyTorch their `.grad` is None and the optimizer skips them: no weight decay, momentum,
+moments or step count. In a flat vector their gradient is zero, which is different. So each rank
+reports in the control all-reduce whether all of its parameters got a gradient, and only if no rank
+reports that do the ranks all-reduce one flag per parameter.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from hpctrain.transport.communicator import Communicator
 
 
 class Unreached:
-    """Watches the backward passes of each step.
+    """Tracks with gradient hooks which parameters the backward passes of each step reach.
 
     Args:
         flat: The model.
-        comm: The ranks that hold equal parameters.
+        comm: The ranks of one replica.
     """
 
     def __init__(self, flat: FlatModel, comm: Communicator) -> None:
         self._names, self._comm = flat.names, comm
         self.positions: list[int] = []
-        """Which they are in this step, in the order of `flat.parameters`; equal on all ranks of
-        `comm`."""
+        """Indices into `flat.parameters` of this step's unused parameters; identical on all ranks.
+        """
         self._never = set(range(len(flat.parameters)))
         self._reached_here = np.zeros(len(flat.parameters), np.uint8)
         for position, parameter in enumerate(flat.parameters):
@@ -39,35 +39,36 @@ class Unreached:
 
     @property
     def names(self) -> list[str]:
-        """Of those that no loss has reached in any step. Local."""
+        """The names of the parameters that have not received a gradient in any step. Local."""
         return [self._names[position] for position in sorted(self._never)]
 
     @property
     def all_here(self) -> bool:
-        """Whether this rank's losses reached every parameter in this step. Local."""
+        """True if every parameter received a gradient on this rank in this step. Local."""
         return bool(self._reached_here.all())
 
     def begin(self) -> None:
-        """The passes of a step begin. Local."""
+        """Clear the flags before the backward passes of a step. Local."""
         self._reached_here[:] = 0
 
-    def agree(self, all_somewhere: bool = False) -> None:
-        """Collective, unless `all_here` is known to hold on some rank: equal on all ranks.
+    def agree(self, all_used: bool = False) -> None:
+        """All-reduce which parameters got a gradient, and set `positions`, before the update.
 
-        After a step's passes, and before its update.
+        Collective, unless `all_used` says that all parameters were used on some rank. It must be
+        identical on all ranks.
         """
-        reached = self._reached_here.copy()
-        if not all_somewhere:
-            self._comm.allreduce(reached, "max")
-        self.positions = [] if all_somewhere else np.flatnonzero(reached == 0).tolist()
+        used = self._reached_here.copy()
+        if not all_used:
+            self._comm.allreduce(used, "max")
+        self.positions = [] if all_used else np.flatnonzero(used == 0).tolist()
         self._never.intersection_update(self.positions)
 
     def counters(self) -> dict[str, Counter]:
-        """For a checkpoint. Local."""
+        """Return the names of the never-used parameters for a checkpoint. Local."""
         return {"unreached": json.dumps(self.names)} if self._never else {}
 
     def load(self, counters: dict[str, Counter]) -> None:
-        """Take them back; none where an earlier hpctrain wrote the checkpoint. Local."""
+        """Restore the never-used parameters; checkpoints of earlier releases list none. Local."""
         names = json.loads(str(counters.get("unreached", "[]")))
         self._never = {p for p, name in enumerate(self._names) if name in names}
 

@@ -1,0 +1,61 @@
+"""Evaluates a few samples before training, so that a mistake does not show only after an epoch."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+import torch
+
+from hpctrain.config_base import load_function
+from hpctrain.errors import ConfigError
+from hpctrain.models.compile_and_checkpoint import uncompiled
+from hpctrain.models.loss import held_out_loss
+from hpctrain.trainer.context import TrainingContext
+from hpctrain.trainer.custom_metrics import OwnMetrics
+from hpctrain.trainer.early_stopping import Best
+from hpctrain.trainer.evaluator import build_eval_metrics, validation_batches
+
+
+@torch.no_grad()
+def sanity_check(ctx: TrainingContext, early_stopping: Best, max_samples: int) -> None:
+    """Run the model on one or two small validation batches, preserving all state. Local.
+
+    Raises:
+        ConfigError: Batch normalisation would get a single sample, or [evaluate] names a metric
+            that does not exist.
+    """
+    _check_batchnorm_batch_size(ctx)
+    module, metrics = ctx.flat.module, ctx.config.evaluate.metrics
+    # Layers that were compiled for a few samples on a GPU would get dynamic shapes from then on.
+    with ctx.preserve_rng_and_buffers(), uncompiled(ctx.device.type == "cuda"):
+        module.eval()
+        if metrics:
+            load_function("evaluate.metrics", metrics, None, None)
+        custom_metrics = OwnMetrics(ctx)
+        batches = validation_batches(ctx, ctx.comm, min(max_samples, ctx.config.evaluate.batch))
+        first_batches = list(islice(batches, 2 if metrics else 1))
+        del batches  # ends the loader's background reading
+        for inputs, targets in first_batches:
+            with ctx.autocast():
+                _, correct_B = held_out_loss(module, ctx.spec, inputs, targets)
+            custom_metrics.see(inputs, targets)
+            if not metrics:
+                early_stopping.require_among(build_eval_metrics(ctx, 0.0, float(correct_B.sum())))
+        custom_metrics.joined()  # the user's function is not called: it may need more samples
+
+
+def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
+    """Raise ConfigError if batch normalisation would get a batch of a single sample. Local."""
+    batch = ctx.config.batch
+    if ctx.loader.never_single and batch.micro_batch == 1:
+        raise ConfigError(
+            "batch.micro_batch = 1 takes every sample by itself, and batch normalisation cannot "
+            "normalise that: set it to 3 or more, or choose another normalisation"
+        )
+    if ctx.eval_needs_two_samples and len(ctx.data.test) == 1:
+        raise ConfigError(
+            "batch normalisation without running statistics cannot be evaluated on a held-out set "
+            "of one sample: give it more (data.limit_test, data.test_fraction)"
+        )
+    if ctx.clock.step == 0 or not batch.adaptive:
+        ctx.loader.require_company(batch.batch_global)

@@ -1,0 +1,88 @@
+"""Logs each training step, and warns once about slow networks, slow input and unused parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hpctrain.clock import Reached
+from hpctrain.data.loader import Batch
+from hpctrain.trainer.context import TrainingContext
+from hpctrain.transport.control_message import Sums
+
+_UNUSED_PARAMS_STEP = 10
+"""The step at which parameters without a gradient are reported; they often reveal a mistake."""
+
+
+class StepLogger:
+    """Writes the metrics and warnings of each step. All methods are local."""
+
+    def __init__(self, ctx: TrainingContext) -> None:
+        self._ctx = ctx
+        self._logged_warnings: set[str] = set()
+        self._setup_bytes = ctx.comm.ledger.bytes_sent_intra, ctx.comm.ledger.bytes_sent_inter
+
+    def log_step(self, sums: Sums | None, progress: Reached, batch: Batch, lr: float) -> None:
+        """Log the step that ended at `progress`, with the all-reduced `sums` if any have arrived."""
+        ctx, traffic = self._ctx, self._ctx.comm.ledger
+        ctx.logger.step(
+            progress,
+            sums,
+            batch.batch_global,
+            len(batch.micro_batches),
+            lr,
+            traffic.source,
+            ctx.exchange.tally(),
+            ctx.sync_rules.tally(),
+            ctx.regularizers.tally(),
+            ctx.measurement.tally,
+        )
+        for warning in self._find_warnings(sums, progress.step):
+            if warning not in self._logged_warnings:
+                self._logged_warnings.add(warning)
+                ctx.logger.note(progress, warning)
+        ctx.totals.measure_s = ctx.measurement.seconds
+        ctx.totals.unreadable = len(ctx.data.unreadable)
+        ctx.totals.bytes_sent_intra = traffic.bytes_sent_intra - self._setup_bytes[0]
+        ctx.totals.bytes_sent_inter = traffic.bytes_sent_inter - self._setup_bytes[1]
+
+    def _find_warnings(self, sums: Sums | None, step: int) -> Iterator[str]:
+        ctx, totals = self._ctx, self._ctx.totals
+        yield from (*ctx.sync_rules.remarks(), *ctx.measurement.remarks())
+        if sums and sums.left_out:
+            yield "replicas skip updates whose loss or gradient is inf or NaN"
+        if sums and sums.unreadable:
+            yield (
+                "some images cannot be read, and the next image of the same class replaces each. "
+                "The logs of the ranks name them"
+            )
+        if (
+            step == _UNUSED_PARAMS_STEP
+            and ctx.comm.rank == 0
+            and (names := ctx.unused_params.names)
+        ):
+            others = f" and {len(names) - 3} more" if len(names) > 3 else ""
+            yield (
+                f"no gradient reaches {', '.join(names[:3])}{others}. If that is intended, freeze "
+                "these parameters (requires_grad = False), so that they cost no memory or traffic"
+            )
+        can_quantize = ctx.config.exchange.exact and ctx.config.train.dtype == "float32"
+        network_bound = totals.steps_timed > 100 and totals.exchange_s > 0.1 * totals.step_s
+        if can_quantize and network_bound and ctx.comm.topology.n_nodes > 1:
+            yield (
+                "waiting for gradients takes more than a tenth of the time: exchange.wire_dtype = "
+                '"auto" sends them in fewer bits where that is faster'
+            )
+        timed_enough = (
+            sums and ctx.device.type == "cuda" and sums.steps_timed >= 100 * ctx.comm.size
+        )
+        if sums and timed_enough and sums.input_s > 0.1 * sums.step_s:
+            yield f"the GPUs wait for data more than a tenth of the time: {self._advise_on_input()}"
+
+    def _advise_on_input(self) -> str:
+        """Return the settings that would make data loading faster."""
+        config, workers, remedies = self._ctx.config.data, self._ctx.data.processes, []
+        if hasattr(config, "workers"):
+            remedies.append(f"set data.workers higher than {workers}, with as many cores per rank")
+        if getattr(config, "stage", None) == "":
+            remedies.append('let data.stage = "$TMPDIR" copy the files to the node')
+        return ", or ".join(remedies) or f"set data.prefetch higher than {config.prefetch}"

@@ -1,0 +1,145 @@
+"""The training loop of a configured run. `step.py` has the collectives of a single step."""
+
+from __future__ import annotations
+
+import time
+
+from hpctrain.batch.policy import Decision
+from hpctrain.data.loader import Batch
+from hpctrain.runs.checkpoint.replica_consistency import Expectation
+from hpctrain.state import State
+from hpctrain.trainer.context import TrainingContext
+from hpctrain.trainer.evaluator import Evaluator
+from hpctrain.trainer.sanity_check import sanity_check
+from hpctrain.trainer.step import make_step_runner
+
+
+class Trainer:
+    """Runs the training loop: chooses each batch, steps, evaluates, checkpoints and stops."""
+
+    def __init__(self, ctx: TrainingContext) -> None:
+        self.ctx = ctx
+        self.evaluator = Evaluator(ctx)
+        self.step_runner = make_step_runner(ctx)
+        self.checkpoint_config_toml = ""
+        """The configuration stored in the checkpoint that was resumed; "" if there is none."""
+
+    def train(self) -> str | None:
+        """Train until the run is complete or a stop is requested. Collective.
+
+        Every branch depends only on all-reduced values, so all ranks take the same one.
+
+        Returns:
+            None if the run is complete. Otherwise the reason for which all ranks stopped after
+            the same step; its checkpoint is on disk.
+
+        Raises:
+            NonFinite: A loss or gradient is inf or NaN. All ranks raise it before the update.
+            DataError: The cause of that is samples that hold inf or NaN.
+            WriteError: The last checkpoint could not be written, or an earlier one could not
+                and `checkpoint.on_error = "stop"`.
+        """
+        ctx, evaluator, early_stopping = self.ctx, self.evaluator, self.evaluator.early_stopping
+        sanity_check(ctx, early_stopping, max_samples=8)
+        while not ctx.clock.done:
+            if evaluator.is_due() or early_stopping.exhausted:  # possibly before a resume
+                self.step_runner.flush()  # a deferred step is logged before the evaluation
+                evaluator.run()
+                if early_stopping.exhausted:
+                    count = early_stopping.since
+                    ctx.logger.note(
+                        ctx.clock, f"early stopping: no improvement in {count} evaluation(s)"
+                    )
+                    self._save_final(stopped=False)
+                    return None
+
+            started_s = time.perf_counter()
+            decision = self.next_batch_decision()
+            batch = ctx.loader.next(decision.batch_global, ctx.clock.samples_left)
+            lr = self.learning_rate(batch, decision.gain)
+            control = self.step_runner.run(batch, lr, started_s)
+
+            if control.stop_reason:  # SIGUSR1, SIGTERM, the walltime limit or `hpctrain stop`
+                self._save_final(stopped=True)
+                return control.stop_reason
+            if control.maxima:  # commits a background checkpoint that all ranks have written
+                ctx.run_manager.advance(ctx.clock, control.maxima.saves)
+            if ctx.run_manager.saves.due(ctx.clock.step):
+                self._start_checkpoint()
+        self._save_final(stopped=False)  # before the evaluation, whose user code may fail
+        evaluator.run()
+        return None
+
+    def next_batch_decision(self) -> Decision:
+        """Choose and log the global batch size and learning-rate gain of the next step.
+
+        Collective if the batch policy measures something, otherwise local.
+        """
+        ctx = self.ctx
+        next_batch = ctx.batch_controller.next(ctx.clock)
+        if ctx.budget:
+            next_batch, message = ctx.budget.decide(next_batch, ctx.clock)
+            if message:
+                ctx.logger.note(ctx.clock, message)
+        if next_batch.considered:
+            ctx.logger.decision(ctx.clock, next_batch.decision, tell=next_batch.changes_batch)
+        return next_batch.decision
+
+    def learning_rate(self, batch: Batch, gain: float) -> float:
+        """Return the learning rate of the next step, scaled for its batch size. Local."""
+        config, clock, budget = self.ctx.config, self.ctx.clock, self.ctx.budget
+        return config.lr.lr_at(
+            clock.samples,
+            clock.total_samples,
+            clock.samples_per_epoch,
+            batch.batch_global,
+            batch.batch_replica or 1,
+            config.exchange.steps_late,
+            gain=gain,
+            fallen=budget.fallen(clock.samples) if budget else None,
+        )
+
+    def state_dict(self) -> dict[str, State]:
+        """Return everything that a checkpoint holds, by component. Local."""
+        ctx = self.ctx
+        counters = self.evaluator.state_counters() | {"settings": ctx.config_toml}
+        counters |= (ctx.budget.counters() if ctx.budget else {}) | ctx.unused_params.counters()
+        return ctx.state_dict() | {
+            "evaluation": State(ctx.control_plane.state().tensors, counters),
+            "replicas": State(counters={"of_rank": " ".join(map(str, ctx.replicas.of_rank))}),
+        }
+
+    def load_state_dict(self, states: dict[str, State]) -> None:
+        """Restore the training state from a checkpoint. Local.
+
+        Raises:
+            ConfigError: The checkpoint is of another model, optimizer or sample order.
+        """
+        ctx, counters = self.ctx, states["evaluation"].counters
+        ctx.load_state_dict(states)  # first, because the others read the restored clock
+        ctx.control_plane.load_state(states["evaluation"])
+        self.evaluator.load_counters(counters)
+        self.checkpoint_config_toml = str(counters.get("settings", ""))
+        ctx.unused_params.load(counters)
+        if ctx.budget:
+            ctx.budget.load(counters, ctx.clock)
+
+    def _start_checkpoint(self) -> None:
+        """Finish all pending communication and start a checkpoint in the background. Collective."""
+        self.step_runner.flush()
+        self.ctx.sync_rules.finish_pending()
+        self.ctx.measurement.finish_pending()
+        states = self.state_dict()
+        parameters = [name for name in states["model"].tensors if name.startswith("param.")]
+        compared = {"model": Expectation(parameters), "optimiser": Expectation()}
+        self.ctx.run_manager.save(self.ctx.clock, states, compared)
+
+    def _save_final(self, *, stopped: bool) -> None:
+        """Log the last steps, write the last checkpoint and wait until it is on disk. Collective."""
+        ctx = self.ctx
+        self.step_runner.flush()
+        ctx.heartbeat("checkpoint")
+        if not (stopped or ctx.clock.done):  # early stopping
+            ctx.logger.last_step(ctx.clock, ctx.control_plane.finish(), ctx.measurement.tally)
+        ctx.control_plane.drain()
+        ctx.run_manager.save_last(ctx.clock, self._start_checkpoint, stopped=stopped)
