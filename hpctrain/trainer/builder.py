@@ -73,15 +73,17 @@ class World:
 
 @contextmanager
 def open_trainer(loaded: Loaded, world: World, options: Options) -> Iterator[Trainer]:
-    """Collective. Everything a run needs, ready for its first or next step.
+    """Build a trainer that is ready for its first step or resumed from a checkpoint. Collective.
 
-    Only local things are undone when an exception passes through: other ranks may not be coming.
+    When an exception passes through, only local resources are released, because the other ranks may
+    never join a collective.
 
     Raises:
-        HpctrainError: what was asked for does not fit this place; nothing was overwritten.
+        HpctrainError: The configuration does not fit the ranks, the data or the run folder. Nothing
+            was overwritten.
     """
     comm = world.comm
-    with ExitStack() as local:
+    with ExitStack() as cleanup:
         limits = loaded.run.watchdog
         watchdog = Watchdog(
             comm,
@@ -93,19 +95,19 @@ def open_trainer(loaded: Loaded, world: World, options: Options) -> Iterator[Tra
             heartbeat_s=limits.heartbeat_s,
             start=doing,
         )
-        local.callback(watchdog.silence)
-        loaded, keeper = keep(loaded, comm, options, local, watchdog)
+        cleanup.callback(watchdog.silence)
+        loaded, run_manager = keep(loaded, comm, options, cleanup, watchdog)
         run = loaded.run
         watchdog.judge_by(run.watchdog.warn_s, run.watchdog.abort_s or None)
         device = choose_device(run.train.device, comm, share=run.train.share_gpus)
-        local.enter_context(numerics(run.train, device, fixed_shapes=_fixed_shapes(run)))
+        cleanup.enter_context(numerics(run.train, device, fixed_shapes=_fixed_shapes(run)))
         choose_threads(run.train.threads, comm)
         cores = find_cores(comm)
-        table = run.data.read_by(cores.readers) if device.type == "cuda" else run.data
-        data = load_data(run.model_copy(update={"data": table}), comm)
-        random = RandomState(run.seed, comm.rank)
-        flat = build_model(run, data, device, random, comm, starts=keeper.found is None)
-        ctx = TrainingContext(run, comm, data, random, flat, watchdog, keeper)
+        data_config = run.data.read_by(cores.readers) if device.type == "cuda" else run.data
+        data = load_data(run.model_copy(update={"data": data_config}), comm)
+        rng = RandomState(run.seed, comm.rank)
+        flat = build_model(run, data, device, rng, comm, starts=run_manager.found is None)
+        ctx = TrainingContext(run, comm, data, rng, flat, watchdog, run_manager)
         trainer, exchange = Trainer(ctx), ctx.exchange
         watchdog.expect_steps(
             exchange.bucket_names, lambda: exchange.current, own_pace=run.own_pace
@@ -113,10 +115,10 @@ def open_trainer(loaded: Loaded, world: World, options: Options) -> Iterator[Tra
         resume(trainer)
         if comm.rank == 0:
             begin(trainer, loaded, world.facts(), cores)
-        if keeper.claimed_run:
+        if run_manager.claimed_run:
             # This callback lives as long as the process, so it must not refer to tensors.
             world.before_abort(partial(ctx.logger.cut_short, ctx.clock))
-            keeper.saves.reserve(trainer.state_dict())
+            run_manager.saves.reserve(trainer.state_dict())
         flat.train()
         try:
             yield trainer

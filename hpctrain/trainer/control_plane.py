@@ -37,7 +37,7 @@ _TOLD = ("loss", "correct", "samples")
 
 @dataclass(frozen=True)
 class News:
-    """What all ranks said, as far as it was heard after a step; None: nothing new."""
+    """The control all-reduces that completed at a step; a field is None if its own did not."""
 
     sums: Sums | None = None
     maxima: Maxima | None = None

@@ -78,6 +78,7 @@ class OwnMetrics:
 
 
 def _predict(module: torch.nn.Module, inputs: Part, targets: Part) -> Any:
+    """Return the outputs for the metric function, from `module.predict` if that exists."""
     inputs = floats_as(inputs, dtype_of(module))
     predict: Callable[..., Any] | None = getattr(module, "predict", None)
     args = arguments(inputs, targets) if predict else [_plain(inputs)]
@@ -152,8 +153,8 @@ def _checked(returned: Any, function_name: str) -> dict[str, float]:
         metrics = {str(name): float(value) for name, value in returned.items()}
     except (TypeError, ValueError):
         raise ConfigError(
-            f'evaluate.metrics = "{function_name}" returned {type(returned).__name__}; it must return a '
-            'dictionary of names and numbers, such as {"f1": 0.8}'
+            f'evaluate.metrics = "{function_name}" returned {type(returned).__name__}; it must '
+            'return a dictionary of names and numbers, such as {"f1": 0.8}'
         ) from None
     if reserved := [name for name in metrics if name in ("loss", "accuracy")]:
         raise ConfigError(

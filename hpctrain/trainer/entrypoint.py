@@ -21,7 +21,7 @@ from hpctrain.runs.hf_model_files import (
     keep_pretrained_files,
 )
 from hpctrain.runs.model_export import MODEL, export_model, write_model
-from hpctrain.trainer.builder import Options, World
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.trainer.context import TrainingContext
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explained, report
@@ -122,7 +122,7 @@ def run_on(world: World, loaded: Loaded, options: Options) -> RunOutcome:
     """Build the trainer, train, export the model and close the run's files. Collective."""
     with (
         explained(world.comm),
-        open_session(loaded, world, options) as trainer,
+        open_trainer(loaded, world, options) as trainer,
         explained(world.comm, trainer.ctx),
     ):
         ctx, clock, logger = trainer.ctx, trainer.ctx.clock, trainer.ctx.logger

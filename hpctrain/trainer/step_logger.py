@@ -22,7 +22,7 @@ class StepLogger:
         self._setup_bytes = ctx.comm.ledger.bytes_sent_intra, ctx.comm.ledger.bytes_sent_inter
 
     def log_step(self, sums: Sums | None, progress: Reached, batch: Batch, lr: float) -> None:
-        """Log the step that ended at `progress`, with the all-reduced `sums` if any have arrived."""
+        """Log the step that ended at `progress`, with the all-reduced `sums`, if any."""
         ctx, traffic = self._ctx, self._ctx.comm.ledger
         ctx.logger.step(
             progress,

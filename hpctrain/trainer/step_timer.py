@@ -52,7 +52,7 @@ class Stopwatch:
         self._marks.append((f"{phase}_s", self._now()))
 
     def end(self, samples: int) -> None:
-        """A step with so many samples of this rank is done."""
+        """Finish timing a step of `samples` local samples, and count all ended steps."""
         step_s, input_s = time.perf_counter() - self._began, self._fetched - self._began
         self._uncounted.append(_Step(self._marks, self._last, step_s, input_s, samples))
         self._last = self._marks[-1][1]

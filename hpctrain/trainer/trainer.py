@@ -135,7 +135,7 @@ class Trainer:
         self.ctx.run_manager.save(self.ctx.clock, states, compared)
 
     def _save_final(self, *, stopped: bool) -> None:
-        """Log the last steps, write the last checkpoint and wait until it is on disk. Collective."""
+        """Log the last steps, write the last checkpoint and wait for the disk. Collective."""
         ctx = self.ctx
         self.step_runner.flush()
         ctx.heartbeat("checkpoint")
