@@ -167,9 +167,9 @@ class StepRunner(ABC):
             DataError: The samples themselves hold inf or NaN.
             NonFinite: The samples are finite. All ranks raise the same error.
         """
-        ctx, micro_batches = self._ctx, batch.micro_batches
+        ctx, micro = self._ctx, batch.micro_batches
         bad_loss = ctx.control_plane.ranks_with(not math.isfinite(local_loss))
-        bad_data = ctx.control_plane.ranks_with(bool(micro_batches) and not micro_batches.finite())
+        bad_data = ctx.control_plane.ranks_with(not micro.finite() if micro else False)
         ctx.run_manager.finish_save(ctx.clock)
         if bad_data:
             raise DataError(
