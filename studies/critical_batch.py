@@ -38,8 +38,7 @@ from benchmarks.machine import describe_machine
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.config.loader import from_mapping
 from hpctrain.data.sampler import SampleOrder
-from hpctrain.loop import run_training
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 
@@ -354,9 +353,9 @@ def through_hpctrain(base: float, batch: int, delay: int, steps: int, ranks: int
     lr = loaded.run.lr.lr_at(0, 1, N, batch, delay=delay)
 
     def train(comm: Communicator) -> tuple[Array, float]:
-        with open_session(loaded, World(comm), Options(out=Path(parent) / "run")) as session:
-            run_training(session)
-            return session.flat.params_P.numpy().copy(), session.results["loss"]
+        with open_trainer(loaded, World(comm), Options(out=Path(parent) / "run")) as trainer:
+            trainer.train()
+            return trainer.ctx.flat.params_P.numpy().copy(), trainer.evaluator.results["loss"]
 
     with tempfile.TemporaryDirectory() as parent:
         params_D, loss = run_threads(ranks, train, only_waits=True)[0]

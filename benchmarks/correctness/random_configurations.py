@@ -42,9 +42,8 @@ from benchmarks.machine import describe_machine
 from hpctrain.config.loader import from_mapping
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.loop import run_training
 from hpctrain.trainer import stop_request
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.transport.threads import RankError, run_threads
 
 HERE = "benchmarks.correctness.random_configurations"
@@ -296,11 +295,11 @@ def train(
             polls += 1
             return stop_request.STOP_FILE if polls == stop_at else stop_request.NONE
 
-        with open_session(loaded, World(comm), Options(out=out, resume="auto")) as session:
-            with mock.patch.object(session.keeper.stop, "poll", poll):
-                complete = run_training(session) is None
-            session.journal.close()
-            state = {n: p.tensor.clone() for n, p in session.flat.state().tensors.items()}
+        with open_trainer(loaded, World(comm), Options(out=out, resume="auto")) as trainer:
+            with mock.patch.object(trainer.ctx.run_manager.stop, "poll", poll):
+                complete = trainer.train() is None
+            trainer.ctx.logger.close()
+            state = {n: p.tensor.clone() for n, p in trainer.ctx.flat.state().tensors.items()}
         return complete, state
 
     nodes = [rank // draw.per_node for rank in range(draw.ranks)]

@@ -43,14 +43,13 @@ from hpctrain.analysis.critical_batch_result import (
 from hpctrain.batch.lr_schedule import adascale_gain
 from hpctrain.config.loader import Loaded
 from hpctrain.errors import NonFinite, UsageError
-from hpctrain.loop import evaluate, take_step
 from hpctrain.noise.estimate import NoiseEstimate
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.file_formats import require_known_run
 from hpctrain.runs.lock.open_run import agree_on
 from hpctrain.runs.status import is_running, read_status
-from hpctrain.trainer.builder import Options, World, open_session
-from hpctrain.trainer.session import Session
+from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.communicator import Communicator
 
 
@@ -90,21 +89,22 @@ def calibrate(
     config = _quiet(loaded, world.comm.size)
     branches: list[Branch] = []
     noise: NoiseEstimate | None = None
-    with open_session(config, world, Options(dry_run=True)) as session:
-        _go_back(session, ckpt)
-        batch, _ = _held(session)
-        samples = choose_samples(request, batch, session)
-        rule = request.lr or choose_rule(session)
+    with open_trainer(config, world, Options(dry_run=True)) as trainer:
+        trainer.step_runner.defers_readback = False  # each step is measured by itself
+        _go_back(trainer, ckpt)
+        batch, _ = _held(trainer)
+        samples = choose_samples(request, batch, trainer)
+        rule = request.lr or choose_rule(trainer)
         log(f"run       {folder} from step {ckpt.step}, {world.comm.size} rank(s)")
         log(f"branches  {samples:,} samples, lr scaling {rule}, tolerance {request.tolerance}")
         log(HEADINGS)
         for multiple in request.multiples:
-            factor = lr_factor(rule, multiple, batch / session.replicas.count, noise)
-            branch = take_branch(session, ckpt, multiple, factor, samples, request.most * batch)
+            factor = lr_factor(rule, multiple, batch / trainer.ctx.replicas.count, noise)
+            branch = take_branch(trainer, ckpt, multiple, factor, samples, request.most * batch)
             if branch is None:
                 log("stopped on request; nothing is written")
                 return None
-            noise = session.measurement.estimate() if multiple == 1 else noise
+            noise = trainer.ctx.measurement.estimate() if multiple == 1 else noise
             branches.append(branch)
             log(branch.row(branches[0]))
             if not request.tolerance.allows(branch.loss, branches[0].loss):
@@ -147,27 +147,30 @@ def refuse_running(folder: Path) -> None:
         )
 
 
-def choose_samples(request: CalibrationRequest, batch: int, session: Session) -> int:
+def choose_samples(request: CalibrationRequest, batch: int, trainer: Trainer) -> int:
     """Return the number of samples to train on at each batch size. Local.
 
     Raises:
         UsageError: they do not fit (`CalibrationRequest.samples_for`), or branches of this run
             would not take the same samples.
     """
-    clock, left = session.clock, math.inf
+    clock, left = trainer.ctx.clock, math.inf
     if clock.own_pace:
         raise UsageError(
             "with asynchronous [[sync]] rules ranks advance independently, so branches would not "
             "take the same samples; calibrate a run with synchronous rules"
         )
-    if session.lr.schedule not in ("constant", "step"):  # the others end where the run does
+    if trainer.ctx.config.lr.schedule not in (
+        "constant",
+        "step",
+    ):  # the others end where the run does
         left = clock.total_samples - clock.samples
     return request.samples_for(batch, clock.samples_per_epoch, left)
 
 
-def choose_rule(session: Session) -> LrRule:
+def choose_rule(trainer: Trainer) -> LrRule:
     """Return the default learning-rate scaling: linear for SGD, otherwise sqrt. Local."""
-    name = session.run.optimiser.kind.rpartition(":")[2].lower()
+    name = trainer.ctx.config.optimiser.kind.rpartition(":")[2].lower()
     return "linear" if name.endswith("sgd") else "sqrt"
 
 
@@ -195,7 +198,7 @@ def lr_factor(rule: LrRule, multiple: int, batch: float, noise: NoiseEstimate | 
 
 
 def take_branch(
-    session: Session,
+    trainer: Trainer,
     checkpoint: manifest.VerifiedCheckpoint,
     multiple: int,
     factor: float,
@@ -207,7 +210,7 @@ def take_branch(
     Collective.
 
     Args:
-        session: The run; its state is overwritten.
+        trainer: The run; its state is overwritten.
         checkpoint: The checkpoint to start from.
         multiple: The factor on the run's batch size.
         factor: The factor on the run's learning rate.
@@ -217,32 +220,33 @@ def take_branch(
     Returns:
         None if a stop was requested.
     """
-    _go_back(session, checkpoint)
-    batch_global, gain = _held(session)
+    _go_back(trainer, checkpoint)
+    batch_global, gain = _held(trainer)
     sums_T2: list[tuple[float, float]] = []
     lrs: list[float] = []
     remaining, diverged = samples, False
     try:
         while remaining > 0:
             began = time.perf_counter()
-            batch = session.loader.next(multiple * batch_global, remaining)
+            batch = trainer.ctx.loader.next(multiple * batch_global, remaining)
             unscaled = replace(batch, batch_replica=max(1, round(batch.batch_replica / multiple)))
-            lrs.append(session.lr_for(unscaled, gain * factor))
-            local, update = take_step(session, batch, lrs[-1], began)
+            lrs.append(trainer.learning_rate(unscaled, gain * factor))
+            update = trainer.step_runner.run(batch, lrs[-1], began)
+            local = trainer.ctx.control_plane.local_sums
             remaining -= batch.batch_global
             sums_T2.append((local.loss, local.samples))
-            if session.stop_reason(update):
+            if update.stop_reason:
                 return None
     except NonFinite:
         diverged = True
-    if session.stop_reason(session.agreement.drain()):
+    if trainer.ctx.control_plane.drain().stop_reason:
         return None
-    session.rules.finish_pending()
-    session.measurement.finish_pending()
-    loss_T, samples_T = _summed(sums_T2, session.comm)
+    trainer.ctx.sync_rules.finish_pending()
+    trainer.ctx.measurement.finish_pending()
+    loss_T, samples_T = _summed(sums_T2, trainer.ctx.comm)
     finite = not diverged and bool(np.isfinite(loss_T).all())
     if finite:
-        evaluate(session)
+        trainer.evaluator.run()
     blocks = block_means(loss_T, samples_T, block)
     return Branch(
         batch_global=multiple * batch_global,
@@ -250,7 +254,7 @@ def take_branch(
         losses=(loss_T / samples_T).tolist(),
         block_losses=blocks,
         loss=smoothed(blocks) if finite else math.inf,
-        held_out_loss=session.results["loss"] if finite else None,
+        held_out_loss=trainer.evaluator.results["loss"] if finite else None,
     )
 
 
@@ -269,19 +273,21 @@ def _quiet(loaded: Loaded, ranks: int) -> Loaded:
     return replace(loaded, run=run.model_copy(update=changed))
 
 
-def _go_back(session: Session, ckpt: manifest.VerifiedCheckpoint) -> None:
+def _go_back(trainer: Trainer, ckpt: manifest.VerifiedCheckpoint) -> None:
     """Restore the training state from the checkpoint, exactly as a resume does. Collective."""
-    session.agreement.restart()
-    session.random.seed_rank(0)
-    session.load(restore.load(ckpt.path, session.comm.rank, session.comm.size, session.parts()))
-    if ckpt.size != session.comm.size:
-        session.random.seed_rank(session.clock.samples)
+    trainer.ctx.control_plane.restart()
+    trainer.ctx.rng.seed_rank(0)
+    trainer.load_state_dict(
+        restore.load(ckpt.path, trainer.ctx.comm.rank, trainer.ctx.comm.size, trainer.state_dict())
+    )
+    if ckpt.size != trainer.ctx.comm.size:
+        trainer.ctx.rng.seed_rank(trainer.ctx.clock.samples)
 
 
-def _held(session: Session) -> tuple[int, float]:
+def _held(trainer: Trainer) -> tuple[int, float]:
     """Return the checkpoint's global batch size and its learning-rate multiplier."""
-    counters = session.batch.state().counters
-    batch = int(counters.get("batch_global") or session.run.batch.batch_global)
+    counters = trainer.ctx.batch_controller.state().counters
+    batch = int(counters.get("batch_global") or trainer.ctx.config.batch.batch_global)
     return batch, float(counters.get("gain") or 1.0)
 
 

@@ -10,11 +10,11 @@ import torch
 from hpctrain.config.loader import Loaded
 from hpctrain.config.resume_check import as_begun
 from hpctrain.errors import ConfigError
-from hpctrain.loop import measure
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.lock.open_run import agree_on, run_of
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.trainer.custom_metrics import OwnMetrics
+from hpctrain.trainer.evaluator import validate
 
 
 @dataclass(frozen=True)
@@ -45,12 +45,14 @@ def evaluate_run(loaded: Loaded, world: World, checkpoint: Path) -> Evaluation:
     ckpt = agree_on(checkpoint, world.comm)
     if folder := run_of(ckpt.path):
         loaded = replace(loaded, run=as_begun(loaded.run, folder))
-    with open_session(loaded, world, Options(dry_run=True)) as session:
+    with open_trainer(loaded, world, Options(dry_run=True)) as trainer:
         try:
-            session.flat.load_state(restore.load_model(ckpt.path))
+            trainer.ctx.flat.load_state(restore.load_model(ckpt.path))
         except ConfigError as error:
             raise ConfigError(f"{ckpt.path}: {error}") from None
-        with torch.no_grad(), session.views.average():
-            custom = OwnMetrics(session)
-            results = measure(session, session.comm, custom.see) | custom.found(session.comm)
-        return Evaluation(str(ckpt.path), ckpt.step, len(session.data.test), results)
+        with torch.no_grad(), trainer.ctx.eval_weights.average():
+            custom = OwnMetrics(trainer.ctx)
+            results = validate(trainer.ctx, trainer.ctx.comm, custom.see) | custom.found(
+                trainer.ctx.comm
+            )
+        return Evaluation(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from hpctrain.config.loader import Loaded
-from hpctrain.loop import gradient
 from hpctrain.trainer import memory_report
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.step import accumulate_gradients
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -33,9 +33,11 @@ def memory_need(loaded: Loaded, ranks: int) -> list[str]:
 
     def measure(comm: Communicator) -> list[str]:
         options = Options(dry_run=True)
-        with memory_report.explained(comm), open_session(local, World(comm), options) as session:
-            gradient(session, session.loader.next(share, session.clock.samples_left))
-            return memory_report.report(session, ranks)
+        with memory_report.explained(comm), open_trainer(local, World(comm), options) as trainer:
+            accumulate_gradients(
+                trainer.ctx, trainer.ctx.loader.next(share, trainer.ctx.clock.samples_left)
+            )
+            return memory_report.report(trainer.ctx, ranks)
 
     try:
         return run_threads(1, measure)[0]

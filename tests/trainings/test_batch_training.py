@@ -15,7 +15,7 @@ from hpctrain.config.loader import from_mapping
 from hpctrain.errors import ConfigError
 from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.trainer import session as trainer_session
+from hpctrain.trainer import context
 from hpctrain.trainer.builder import Options, World
 from hpctrain.trainer.entrypoint import RunOutcome, run_on
 from hpctrain.transport.threads import run_threads
@@ -195,7 +195,7 @@ def test_divebatch_resizes_by_the_epoch(estimator, tmp_path):
 @pytest.mark.parametrize("estimator", ["epoch", "oracle"])
 def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, monkeypatch):
     n_measured, requested, phases = [], [], set()
-    add, census = EpochDiversity.add, trainer_session.measure_diversity
+    add, census = EpochDiversity.add, context.measure_diversity
 
     def counted_add(self, sum_sq, samples, mean_grad_P):
         n_measured.append(samples)
@@ -207,7 +207,7 @@ def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, mo
 
     monkeypatch.setattr(Watchdog, "beat", lambda self, step, phase: phases.add(phase))
     monkeypatch.setattr(EpochDiversity, "add", counted_add)
-    monkeypatch.setattr(trainer_session, "measure_diversity", counted_census)
+    monkeypatch.setattr(context, "measure_diversity", counted_census)
     batch = {"kind": "divebatch", "batch_global": 64, "batch_max": 96, "resize_every": 2}
     tree = TREE | {"batch": batch | {"estimator": estimator, "delta": 2.0}}
     tree["train"], tree["lr"] = {"epochs": 5}, {"base": 0.01}  # after 2 the batch is the largest

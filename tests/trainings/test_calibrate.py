@@ -30,6 +30,7 @@ from hpctrain.noise.grad_norms import GradientMeter
 from hpctrain.runs.checkpoint.manifest import fingerprint, folder_name
 from hpctrain.trainer.builder import Options, World
 from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.step import BlockingStep
 from hpctrain.trainer.stop_request import StopRequest
 from hpctrain.transport.threads import RankError, run_threads
 from studies import critical_batch as study
@@ -111,15 +112,14 @@ def test_branches_do_not_depend_on_the_number_of_ranks(tmp_path):
 def test_a_larger_batch_takes_more_passes_of_the_same_size(tmp_path, monkeypatch):
     folder = train(DIGITS, 2, tmp_path / "run")
     shapes: set[tuple[int, int]] = set()
-    from hpctrain.analysis import critical_batch_search as module
 
-    step = module.take_step
+    step = BlockingStep.run
 
-    def watched(session: Any, batch: Any, lr: float, began: float) -> Any:
+    def watched(runner: Any, batch: Any, lr: float, began: float) -> Any:
         shapes.add((len(batch.micro_batches), max(len(t) for _, t in batch.micro_batches)))
-        return step(session, batch, lr, began)
+        return step(runner, batch, lr, began)
 
-    monkeypatch.setattr(module, "take_step", watched)
+    monkeypatch.setattr(BlockingStep, "run", watched)
     find(folder, 2, CalibrationRequest(most=4, samples=256, tolerance=Tolerance(9.0)), step=32)
     assert {shape for shape in shapes if shape[1] == 8} == {(1, 8), (2, 8), (4, 8)}
     assert max(size for _, size in shapes) == 8

@@ -14,9 +14,8 @@ from safetensors.torch import load_file
 
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import Loaded, load
-from hpctrain.loop import run_training
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from tests.recorded import lines
@@ -62,18 +61,18 @@ def configured(epochs: float, *batch: str) -> Loaded:
 
 def train(loaded: Loaded, node_of: list[int], folder: Path, resume: str = "never") -> list[Ranks]:
     def rank(comm: Communicator) -> Ranks:
-        with open_session(loaded, World(comm), Options(out=folder, resume=resume)) as session:
-            session.batch.fix_times(StepTimes(fixed_s=0.05, per_sample_s=1e-4))
-            decided, next_batch = [], session.batch.next
+        with open_trainer(loaded, World(comm), Options(out=folder, resume=resume)) as trainer:
+            trainer.ctx.batch_controller.fix_times(StepTimes(fixed_s=0.05, per_sample_s=1e-4))
+            decided, next_batch = [], trainer.ctx.batch_controller.next
 
             def following(clock: Any) -> Any:
                 result = next_batch(clock)
                 decided.append(result.decision.batch_global)
                 return result
 
-            session.batch.next = following  # type: ignore[method-assign]
-            assert run_training(session) is None
-            return Ranks(decided, session.flat.params_P.clone(), session.replicas.mine)
+            trainer.ctx.batch_controller.next = following  # type: ignore[method-assign]
+            assert trainer.train() is None
+            return Ranks(decided, trainer.ctx.flat.params_P.clone(), trainer.ctx.replicas.mine)
 
     return run_threads(len(node_of), rank, node_of=node_of, only_waits=True)
 

@@ -15,8 +15,7 @@ from torch import Tensor, nn
 from hpctrain.config.loader import from_mapping
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
-from hpctrain.loop import run_training
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.trainer.entrypoint import RunOutcome, run_on
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
@@ -218,10 +217,10 @@ def test_ranks_of_a_replica_stay_equal_in_asynchronous_training(rule, tmp_path):
 
     def body(comm: Communicator) -> Tensor:
         options = Options(out=tmp_path / "run")
-        with open_session(loaded, World(comm), options) as session:
-            assert run_training(session) is None
-            assert session.results["accuracy"] > 0.5
-            return session.flat.params_P.clone()
+        with open_trainer(loaded, World(comm), options) as trainer:
+            assert trainer.train() is None
+            assert trainer.evaluator.results["accuracy"] > 0.5
+            return trainer.ctx.flat.params_P.clone()
 
     result = run_threads(4, body, node_of=[0, 0, 1, 1])
     assert torch.equal(result[0], result[1])

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from hpctrain.config.loader import from_mapping
 from hpctrain.errors import ConfigError
 from hpctrain.runs.checkpoint.restore import pieces_of
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.trainer.entrypoint import run_on
 from hpctrain.transport.threads import RankError, run_threads
 from tests.golden_run import MLP, step_losses
@@ -66,8 +66,8 @@ def loaded(tree: dict[str, Any], node_of: list[int], folder: Path) -> dict[str, 
     config = from_mapping(tree)
 
     def rank_program(comm):
-        with open_session(config, World(comm), Options(out=folder, resume="auto")) as session:
-            tensors = session.exchange.state().tensors
+        with open_trainer(config, World(comm), Options(out=folder, resume="auto")) as trainer:
+            tensors = trainer.ctx.exchange.state().tensors
             stored = [(name, placed) for name, placed in tensors.items() if placed.pieces]
             return [(name, placed.pieces, placed.tensor.clone()) for name, placed in stored]
 

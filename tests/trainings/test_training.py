@@ -19,7 +19,7 @@ from torch import nn
 from hpctrain.config.loader import from_mapping
 from hpctrain.data.spec import Spec
 from hpctrain.errors import NonFinite
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.trainer.entrypoint import RunOutcome, run_on
 from hpctrain.transport.threads import RankError, run_threads
 from hpctrain.transport.watchdog import Watchdog
@@ -331,21 +331,21 @@ def test_divergence_is_refused_before_the_update(tmp_path):
 
 
 def test_a_run_leaves_no_watchdog_and_no_tensors_to_the_next_one(tmp_path, monkeypatch):
-    silenced, logged, sessions = [], [], []
+    silenced, logged, trainers = [], [], []
     monkeypatch.setattr(Watchdog, "silence", lambda self: silenced.append(1))
 
     def rank_main(comm):
         world = World(comm, before_abort=logged.append)
         for name in ("good", "failed"):
             options = Options(out=tmp_path / name)
-            with suppress(NonFinite), open_session(from_mapping(MLP), world, options) as session:
-                sessions.append(ref(session))
+            with suppress(NonFinite), open_trainer(from_mapping(MLP), world, options) as trainer:
+                trainers.append(ref(trainer))
                 if name == "failed":
                     raise NonFinite
 
     run_threads(1, rank_main)
     gc.collect()
-    assert (len(silenced), len(logged), sessions[0]()) == (2, 2, None)
+    assert (len(silenced), len(logged), trainers[0]()) == (2, 2, None)
 
 
 @pytest.mark.parametrize(

@@ -23,11 +23,10 @@ from benchmarks.convergence.ablation.cases import (
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import Loaded
 from hpctrain.errors import NonFinite
-from hpctrain.loop import run_training
 from hpctrain.runs.metrics.jsonl import read
 from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.builder import Options, World, open_session
-from hpctrain.trainer.session import Session
+from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -63,11 +62,11 @@ def on_threads(
     began, diverged = time.process_time(), False
 
     def rank(folder: Path, comm: Communicator) -> None:
-        with open_session(loaded, World(comm), Options(out=folder)) as session:
-            session.keeper.stop = Arrival(session)  # type: ignore[assignment]
+        with open_trainer(loaded, World(comm), Options(out=folder)) as trainer:
+            trainer.ctx.run_manager.stop = Arrival(trainer)  # type: ignore[assignment]
             if times is not None:
-                session.batch.fix_times(times)
-            run_training(session)
+                trainer.ctx.batch_controller.fix_times(times)
+            trainer.train()
 
     with tempfile.TemporaryDirectory() as name, contextlib.redirect_stderr(io.StringIO()):
         folder = Path(name) / "run"
@@ -85,7 +84,7 @@ def on_threads(
 class Arrival:
     """Replaces a run's stop request: stops once two consecutive evaluations meet the target."""
 
-    session: Session
+    trainer: Trainer
     seen: list[Mapping[str, float]] = field(default_factory=list)
 
     def poll(self, save_s: float, late: int = 0) -> int:
@@ -93,7 +92,7 @@ class Arrival:
 
         Local, identical on all ranks.
         """
-        results = self.session.results
+        results = self.trainer.evaluator.results
         if results and (not self.seen or self.seen[-1] is not results):
             self.seen.append(results)
         curve = [(0.0, metrics["loss"], metrics["accuracy"]) for metrics in self.seen]

@@ -15,11 +15,10 @@ from benchmarks.convergence.batch.target import Point, level
 from hpctrain.batch import StepTimes
 from hpctrain.config.loader import Loaded, from_mapping
 from hpctrain.errors import NonFinite
-from hpctrain.loop import run_training
 from hpctrain.runs.metrics.jsonl import read
 from hpctrain.trainer import stop_request as signals
-from hpctrain.trainer.builder import Options, World, open_session
-from hpctrain.trainer.session import Session
+from hpctrain.trainer.builder import Options, World, open_trainer
+from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -30,7 +29,7 @@ Tree = dict[str, Any]
 class Arrival:
     """Replaces a run's stop request: stops at the target, or at HOPELESS times the first loss."""
 
-    session: Session
+    trainer: Trainer
     target: float
     span: float
     _latest: Mapping[str, float] | None = None
@@ -43,7 +42,7 @@ class Arrival:
 
         Local, identical on all ranks.
         """
-        clock, results = self.session.clock, self.session.results
+        clock, results = self.trainer.ctx.clock, self.trainer.evaluator.results
         if not results or results is self._latest:
             return signals.NONE
         self._latest = results
@@ -102,11 +101,11 @@ def one_rank(
     span: float,
 ) -> None:
     """Run the training on one rank. Collective."""
-    with open_session(loaded, World(comm), Options(out=folder)) as session:
-        session.keeper.stop = Arrival(session, target, span)  # type: ignore[assignment]
+    with open_trainer(loaded, World(comm), Options(out=folder)) as trainer:
+        trainer.ctx.run_manager.stop = Arrival(trainer, target, span)  # type: ignore[assignment]
         if times is not None:
-            session.batch.fix_times(times)
-        run_training(session)
+            trainer.ctx.batch_controller.fix_times(times)
+        trainer.train()
 
 
 def record_of(folder: Path) -> dict[str, Any]:

@@ -23,8 +23,7 @@ from hpctrain.clock import Clock
 from hpctrain.config.loader import Loaded, load
 from hpctrain.config.run_config import Run
 from hpctrain.errors import ConfigError, UsageError
-from hpctrain.loop import take_step
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.trainer.memory_report import memory_by_part
 from hpctrain.transport.communicator import Communicator
 
@@ -215,18 +214,21 @@ def try_steps(
     period = max(periods, default=1)
     count = period * -(-_LEAST_STEPS // period)
     steps = []
-    with open_session(loaded, World(comm), Options(dry_run=True)) as session:
+    with open_trainer(loaded, World(comm), Options(dry_run=True)) as trainer:
+        trainer.step_runner.defers_readback = False  # each step is measured by itself
         for _ in range(WARM_UP + count):
             first, began_s = len(trace.events), time.perf_counter()
-            decision = session.decide()  # only timed: the batch size stays as requested
-            batch = session.loader.next(loaded.run.batch.batch_global)
-            lr = session.lr_for(batch, decision.gain)
-            take_step(session, batch, lr, began_s)
+            decision = (
+                trainer.next_batch_decision()
+            )  # only timed: the batch size stays as requested
+            batch = trainer.ctx.loader.next(loaded.run.batch.batch_global)
+            lr = trainer.learning_rate(batch, decision.gain)
+            trainer.step_runner.run(batch, lr, began_s)
             ended_s = time.perf_counter()
             steps.append(TracedStep(trace.events[first:], threading.get_ident(), began_s, ended_s))
-        held_bytes = sum(memory_by_part(session).values())
-        session.watchdog.silence()  # there are no other ranks to answer it
-        return steps[WARM_UP:], held_bytes, session.clock
+        held_bytes = sum(memory_by_part(trainer.ctx).values())
+        trainer.ctx.watchdog.silence()  # there are no other ranks to answer it
+        return steps[WARM_UP:], held_bytes, trainer.ctx.clock
 
 
 def as_trial(loaded: Loaded, batch: int) -> Loaded:

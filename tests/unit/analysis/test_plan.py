@@ -18,6 +18,7 @@ from hpctrain.cli.main import app
 from hpctrain.config.loader import load
 from hpctrain.errors import UsageError
 from hpctrain.exchange.topk.sparse_reduce_scatter import Cyclic
+from hpctrain.trainer.step import BlockingStep
 from hpctrain.transport.threads import run_threads
 
 OTHERS = {
@@ -42,12 +43,14 @@ def test_simulated_traffic_matches_that_of_real_ranks(name, monkeypatch):
     """The bytes that four ranks count on two nodes are those that one rank foretells alone."""
     counted: dict[int, list[int]] = {}
 
-    def noting(session, *step):
-        counted.setdefault(session.comm.rank, []).append(session.comm.ledger.bytes_sent_inter)
-        return take_step(session, *step)
+    def noting(runner, *step):
+        counted.setdefault(runner._ctx.comm.rank, []).append(
+            runner._ctx.comm.ledger.bytes_sent_inter
+        )
+        return run_step(runner, *step)
 
-    take_step = planner.take_step
-    monkeypatch.setattr(planner, "take_step", noting)
+    run_step = BlockingStep.run
+    monkeypatch.setattr(BlockingStep, "run", noting)
     loaded = planner.as_trial(load(None, (METHODS | OTHERS)[name]), 64)
     run_threads(
         4, lambda comm: planner.try_steps(loaded, comm, CallTrace()), node_of=[0, 0, 1, 1],
@@ -152,12 +155,12 @@ def test_steps_of_the_whole_run(length, noise, steps, monkeypatch):
 def test_the_requested_batch_size_overrides_the_policy(kind, monkeypatch, tmp_path):
     sizes = []
 
-    def noting(session, batch, *step):
+    def noting(runner, batch, *step):
         sizes.append(batch.batch_global)
-        return take_step(session, batch, *step)
+        return run_step(runner, batch, *step)
 
-    take_step = planner.take_step
-    monkeypatch.setattr(planner, "take_step", noting)
+    run_step = BlockingStep.run
+    monkeypatch.setattr(BlockingStep, "run", noting)
     monkeypatch.setattr(planner, "METHODS", {})
     (tmp_path / "plan").write_text('{"samples": 0, "batch_global": 64}')
     extra = {"adabatch": "batch_max=128", "replay": f'plan="{tmp_path}/plan"'}[kind]

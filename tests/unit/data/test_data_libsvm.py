@@ -16,11 +16,10 @@ from hpctrain.data.sampler import SampleOrder
 from hpctrain.data.sources import libsvm
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError
-from hpctrain.loop import run_training
 from hpctrain.runs.metrics.jsonl import read
-from hpctrain.trainer import entrypoint
 from hpctrain.trainer.builder import Options, World
 from hpctrain.trainer.entrypoint import run_on
+from hpctrain.trainer.trainer import Trainer
 from hpctrain.transport.threads import run_threads
 
 LINES = "+1 1:0.5 3:-2e1 # a comment\n\n-1 2:1\n+1\n# only a comment\n-1 4:.25\r\n"
@@ -224,12 +223,12 @@ def test_a_changed_data_file_gets_a_warning(tmp_path, monkeypatch):
     warning = f"data.train: {file} has changed since this run last started"
     assert warning in " ".join(notes(3))
 
-    def meanwhile(session):
+    def meanwhile(trainer, train=Trainer.train):
         os.utime(file, (2e9, 2e9))
-        return run_training(session)
+        return train(trainer)
 
     before = len(notes(4))
-    monkeypatch.setattr(entrypoint, "run_training", meanwhile)
+    monkeypatch.setattr(Trainer, "train", meanwhile)
     of_this_start = notes(5)[before:]
     assert [warning in text for text in of_this_start].count(True) == 1
     assert warning in of_this_start[-1]

@@ -12,7 +12,7 @@ from hpctrain.data import Digits, Synthetic
 from hpctrain.data.array_dataset import ArraySamples
 from hpctrain.data.partition import by_dirichlet, by_label, hold_out, shards_of
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.transport.threads import run_threads
 from tests.golden_run import MLP
 
@@ -84,9 +84,9 @@ def test_schedules_end_with_a_run_in_steps_also_where_shards_are_used_up():
     tree = MLP | {"data": {"kind": "digits", "partition": "dirichlet", "alpha": 0.1}}
 
     def body(comm):
-        with open_session(from_mapping(tree), World(comm), Options(dry_run=True)) as session:
-            consumed = sum(session.loader.next(50).batch_global for _ in range(30))
-            return session.clock.total_samples, consumed
+        with open_trainer(from_mapping(tree), World(comm), Options(dry_run=True)) as trainer:
+            consumed = sum(trainer.ctx.loader.next(50).batch_global for _ in range(30))
+            return trainer.ctx.clock.total_samples, consumed
 
     (schedule, consumed), _ = run_threads(2, body)
     assert schedule == consumed < 30 * 50

@@ -16,13 +16,12 @@ from torch import Tensor, nn
 from hpctrain.config.loader import from_mapping
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.topk import exchange
-from hpctrain.loop import run_training
 from hpctrain.models.flat import FlatModel
 from hpctrain.regularise import Noise, Sam, Spectral, Wasserstein
 from hpctrain.regularise.regularisers import Regulariser, Regularisers
 from hpctrain.regularise.sam import Perturbation
 from hpctrain.regularise.spectral import iterate
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.trainer.entrypoint import RunOutcome, run_on
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
@@ -260,17 +259,17 @@ def test_the_exchange_sees_the_gradient_of_the_data_alone(tmp_path):
 
     def first_gradient(comm: Communicator, regulariser: list[dict[str, Any]], folder: Path) -> Any:
         loaded = from_mapping(BASE | {"regulariser": regulariser, "train": {"steps": 1}})
-        with open_session(loaded, World(comm), Options(out=folder)) as session:
-            settle, gradients = session.exchange.apply, []
+        with open_trainer(loaded, World(comm), Options(out=folder)) as trainer:
+            settle, gradients = trainer.ctx.exchange.apply, []
 
             def spy(**how: Any) -> Any:
                 unreached = settle(**how)
-                gradients.append(session.flat.grads_P.clone())
+                gradients.append(trainer.ctx.flat.grads_P.clone())
                 return unreached
 
-            session.exchange.apply = spy  # type: ignore[method-assign]
-            run_training(session)
-            return gradients[0], session.flat.grads_P.clone()
+            trainer.ctx.exchange.apply = spy  # type: ignore[method-assign]
+            trainer.train()
+            return gradients[0], trainer.ctx.flat.grads_P.clone()
 
     kinds = [KINDS["spectral"], KINDS["wasserstein"], KINDS["noise"]]
     (plain, _), *_ = run_threads(2, lambda comm: first_gradient(comm, [], tmp_path / "plain"))

@@ -12,9 +12,8 @@ from torch import Tensor, nn
 
 from hpctrain.config.loader import from_mapping
 from hpctrain.data.spec import Spec
-from hpctrain.loop import run_training
 from hpctrain.models.flat import FlatModel
-from hpctrain.trainer.builder import Options, World, open_session
+from hpctrain.trainer.builder import Options, World, open_trainer
 from hpctrain.trainer.unused_params import Unreached
 from hpctrain.transport.threads import run_threads
 
@@ -99,9 +98,9 @@ def trained(tree: dict[str, Any], folder: Any, ranks: int = 2, steps: int = STEP
     loaded = from_mapping(BASE | tree | {"train": {"steps": steps}})
 
     def body(comm: Any) -> Any:
-        with open_session(loaded, World(comm), Options(out=folder, resume="auto")) as session:
-            run_training(session)
-            module = session.flat.module
+        with open_trainer(loaded, World(comm), Options(out=folder, resume="auto")) as trainer:
+            trainer.train()
+            module = trainer.ctx.flat.module
             found: dict[str, Any] = {n: p.detach().clone() for n, p in module.named_parameters()}
             return found | {"before": module.before}
 
@@ -113,14 +112,14 @@ def in_one_process(make: Any, tree: dict[str, Any]) -> dict[str, Tensor]:
     loaded = from_mapping(BASE | tree)
 
     def body(comm: Any) -> Any:
-        with open_session(loaded, World(comm), Options(dry_run=True)) as session:
+        with open_trainer(loaded, World(comm), Options(dry_run=True)) as trainer:
             module = Sometimes()
             module.load_state_dict(
-                {n: v.clone() for n, v in session.flat.module.state_dict().items()}
+                {n: v.clone() for n, v in trainer.ctx.flat.module.state_dict().items()}
             )
             optimizer = make(module)
             for _ in range(STEPS):
-                ((inputs, targets),) = session.loader.next(24).micro_batches
+                ((inputs, targets),) = trainer.ctx.loader.next(24).micro_batches
                 optimizer.zero_grad()
                 nn.functional.cross_entropy(module(inputs), targets).backward()
                 optimizer.step()
